@@ -1,1 +1,1 @@
-"""pycoll under JAX's own collectives. It has no public names: _pycoll_startup.jax calls it. See docs/keras.md."""
+"""Runs JAX's own collectives over pycoll. It has no public names: _pycoll_startup.jax calls it. See docs/keras.md."""

@@ -1,4 +1,4 @@
-"""The communicators that XLA asks for.
+"""Creates the communicators that XLA asks for.
 
 XLA names a group only by its first device and by the caller's position, and asks only for groups that a process does
 not have yet. So ranks may meet in a split that belongs to different collectives. They cannot if every computation has
@@ -18,16 +18,19 @@ from ..errors import Error, MismatchError, Timeout
 from ..runtime.messages.agreement import describe
 from ..runtime.messages.requests import announce
 
-_WAY_OUT = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
+_REMEDY = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
 
 
 class Groups:
     def __init__(self, world: Communicator) -> None:
         self.world = world
-        self._all = [world]
+        self._communicators = [world]
 
     def split(self, color: int, key: int, calls: int) -> Communicator | str:
-        """The group, or why there is none. calls: collectives since the last one of all ranks. Collective."""
+        """Returns the new group's communicator, or an error message. Collective.
+
+        calls: the number of collectives since the last one that included all ranks.
+        """
         try:
             self._check_devices()
             self._check_requests(color, key, calls)
@@ -37,31 +40,33 @@ class Groups:
             self._abort(error)  # Otherwise this rank's next collective could pair with the peers' present one.
             return describe(error)
         assert part is not None
-        self._all.append(part)
+        self._communicators.append(part)
         return part
 
     def leave(self) -> None:
-        """For the exit. JAX's own handler waits for all processes, which may in turn wait here for this one.
+        """Closes the communicators at exit.
+
+        JAX's exit handler waits for all processes, which may in turn be waiting for this one in a collective.
 
         JAX dispatches asynchronously, so peers may need collectives that this process has yet to make.
         """
         if (error := uncaught_exception()) is not None:
             return self._abort(error)
         with suppress(Exception):  # The program has not asked for these results, and so not for their errors.
-            # It is long enough to be queued behind all earlier work, including that whose results were dropped.
+            # This array is long enough to be queued behind all earlier work, including that whose results were dropped.
             jax.block_until_ready([*jax.live_arrays("cpu"), jax.jit(abs)(np.zeros(1 << 16, np.float32))])
-        for comm in reversed(self._all):
+        for comm in reversed(self._communicators):
             with suppress(Error):
                 comm.close()
         return None
 
     def _abort(self, error: BaseException) -> None:
-        for comm in self._all:
+        for comm in self._communicators:
             with suppress(Error):  # It has been closed meanwhile.
                 announce(comm, error)
 
     def _check_devices(self) -> None:
-        """A computation on some of the processes shows in its arrays."""
+        """Raises MismatchError if JAX's devices, or those of any sharded array, are not one on each rank."""
         counts = {jax.device_count("cpu")} | ({len(x.sharding.device_set) for x in jax.live_arrays("cpu")} - {1})
         if others := counts - {self.world.size}:
             raise self._mismatch(f"uses a mesh of {min(others)} devices, wanted one device on each of its ranks")
@@ -80,4 +85,4 @@ class Groups:
             raise self._mismatch("needs a new group, but the ranks' groups are not complete and of one size")
 
     def _mismatch(self, what: str) -> MismatchError:
-        return MismatchError(f"JAX: rank {self.world.rank} of {self.world.size} {what}; {_WAY_OUT}")
+        return MismatchError(f"JAX: rank {self.world.rank} of {self.world.size} {what}; {_REMEDY}")

@@ -1,4 +1,4 @@
-"""What `pycoll run` tells jax.distributed.initialize(): the coordinator's address, and the ranks."""
+"""Supplies jax.distributed.initialize() with the coordinator's address and the ranks under `pycoll run`."""
 
 import os
 from typing import Any
@@ -9,7 +9,7 @@ from ..runtime.environment.job import find_job
 
 
 def completed(arguments: dict[str, Any]) -> dict[str, Any]:
-    """The program's arguments, and the launcher's for those that are missing."""
+    """Returns the program's arguments, with the launcher's values for those that are missing."""
     given = {name: value for name, value in arguments.items() if value is not None}
     job = find_job()
     # JAX finds the ranks of Open MPI 4 by itself, and a program may have asked for a method or for other processes.

@@ -19,18 +19,21 @@ _IMPLEMENTATION = "jax_cpu_collectives_implementation"
 
 
 def replace_gloo() -> None:
-    """To be called before JAX makes its backends. Collective if JAX is distributed over the launcher's ranks."""
-    replaces_jax()  # It raises for a word that is no flag.
+    """Switches JAX's CPU collectives to pycoll if it can. It must be called before JAX creates its backends.
+
+    Collective if JAX is distributed over the launcher's ranks.
+    """
+    replaces_jax()  # This raises if the variable is not a valid flag.
     if not jax.distributed.is_initialized():
-        return _leave_gloo("the program has not called jax.distributed.initialize()")
+        return _warn_gloo_kept("the program has not called jax.distributed.initialize()")
     job = find_job()
     launched, processes = job.size if job else mpi_size(), started.get("num_processes")
     if launched and processes and launched != processes:  # The other ranks may never call init().
-        return _leave_gloo(f"JAX has {processes} processes, and the launcher has started {launched}")
+        return _warn_gloo_kept(f"JAX has {processes} processes, and the launcher has started {launched}")
     world = init()
     if world.size == 1 and processes != 1:
-        return _leave_gloo("pycoll finds no other ranks; start them with pycoll run, torchrun, mpirun or srun")
-    reasons = [f"rank {rank} {why}" for rank, why in enumerate(world.allgather_object(_obstacle())) if why]
+        return _warn_gloo_kept("pycoll finds no other ranks; start them with pycoll run, torchrun, mpirun or srun")
+    reasons = [f"rank {rank} {why}" for rank, why in enumerate(world.allgather_object(_why_unsupported())) if why]
     if reasons:
         unbind()
     else:
@@ -39,18 +42,18 @@ def replace_gloo() -> None:
         at_exit.append(groups.leave)
         jax.config.update(_IMPLEMENTATION, "mpi")
     if world.rank == 0 and reasons:
-        _leave_gloo(reasons[0])
+        _warn_gloo_kept(reasons[0])
     elif world.rank == 0:
         sys.stderr.write("pycoll: PYCOLL_REPLACE_JAX is on: JAX's collectives on CPUs run over pycoll\n")
     return None
 
 
-def _obstacle() -> str:
-    """Why this rank cannot take part, or ""."""
+def _why_unsupported() -> str:
+    """Returns why this rank cannot run JAX's collectives over pycoll, or ""."""
     chosen = getattr(jax.config, _IMPLEMENTATION, None)
     if chosen != "gloo" or _IMPLEMENTATION.upper() in os.environ:
         return f"has set {_IMPLEMENTATION} to {chosen}"
-    if (devices := _local_devices()) > 1:
+    if (devices := _local_device_count()) > 1:
         return f"has {devices} CPU devices, wanted one"
     try:
         library = importlib.import_module("pycoll._jax")
@@ -63,12 +66,12 @@ def _obstacle() -> str:
     return "has a jaxlib that has not loaded pycoll's library; set the variable before Python starts"
 
 
-def _local_devices() -> int:
-    """How many CPU devices JAX is about to make."""
+def _local_device_count() -> int:
+    """Returns how many CPU devices JAX is about to create."""
     if (count := getattr(jax.config, "jax_num_cpu_devices", -1)) >= 0:
         return count
     return int([1, *re.findall(r"xla_force_host_platform_device_count=['\"]?(\d+)", os.getenv("XLA_FLAGS", ""))][-1])
 
 
-def _leave_gloo(why: str) -> None:
+def _warn_gloo_kept(why: str) -> None:
     sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {why}\n")

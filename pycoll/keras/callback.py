@@ -33,12 +33,12 @@ class SyncCallback(keras.callbacks.Callback):
 
     def __init__(self) -> None:
         super().__init__()
-        _watch_callback_lists()
-        self._listed: list[Any] = []  # all callbacks of the call
-        self._last = keras.callbacks.LambdaCallback(
+        _patch_callback_lists()
+        self._all_callbacks: list[Any] = []  # all callbacks of the call
+        self._final_callback = keras.callbacks.LambdaCallback(
             on_epoch_end=self._agree_on_stop, on_train_end=self._share_best_weights
         )
-        self._has_started = self._is_due = self._is_alone = False
+        self._has_started = self._is_loop_open = self._evaluates_alone = False
         self._results: metrics.Results = {}
         self._logs: dict[str, Any] = {}
 
@@ -51,7 +51,7 @@ class SyncCallback(keras.callbacks.Callback):
         if not self._wrappers:
             raise InvalidArgument("SyncCallback: got a model with a plain optimizer, wanted a DistributedOptimizer")
         self._replicas, self._comm = self._wrappers[0].replicas, self._wrappers[0].replicas.comm
-        self._has_started = self._is_due = self._is_alone = False
+        self._has_started = self._is_loop_open = self._evaluates_alone = False
         if BACKEND == "tensorflow" and model.jit_compile and self._comm.size > 1:
             sentence = "SyncCallback: TensorFlow's XLA cannot call pycoll, so the model runs with jit_compile=False"
             warnings.warn(sentence, UserWarning, level_of_program())
@@ -62,7 +62,10 @@ class SyncCallback(keras.callbacks.Callback):
             note_batch_sizes(model, [wrapper.replicas.join for wrapper in self._wrappers])
 
     def _build_optimizer(self) -> None:
-        """TensorFlow, unlike the other backends, would wait for the first step. A rank may have built it already."""
+        """Builds the optimizer now, since the TensorFlow backend would wait for the first step.
+
+        A rank may have built it already.
+        """
         model = self.model
         own, is_standard = wrapper_of(model.optimizer), type(model).train_step is keras.Model.train_step
         if own and model.built and not model.optimizer.built and (is_standard or own.is_built_elsewhere):
@@ -72,9 +75,9 @@ class SyncCallback(keras.callbacks.Callback):
         self._has_started = False
         self._build_optimizer()
         with self._replicas.explaining("starting to train"):
-            leave_one_writer(self._comm, self._listed)
-        if self._last not in self._listed:
-            self._listed.append(self._last)
+            leave_one_writer(self._comm, self._all_callbacks)
+        if self._final_callback not in self._all_callbacks:
+            self._all_callbacks.append(self._final_callback)
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         model = self.model
@@ -82,22 +85,25 @@ class SyncCallback(keras.callbacks.Callback):
             self._start(model, epoch)
         for wrapper in self._wrappers if self._comm.size > 1 else ():
             wrapper.replicas.join.on_stop = functools.partial(setattr, model, "stop_training", True)
-        self._has_started = self._is_due = True
+        self._has_started = self._is_loop_open = True
 
     def _start(self, model: Any, epoch: int) -> None:
         with self._replicas.explaining("starting to train"):
-            every = self._comm.allgather_object((epoch, steps_of(self._wrappers[0].optimizer)))
-        if odd := next((rank for rank, each in enumerate(every) if each[0] != every[0][0]), 0):
+            gathered = self._comm.allgather_object((epoch, steps_of(self._wrappers[0].optimizer)))
+        if odd_rank := next((rank for rank, each in enumerate(gathered) if each[0] != gathered[0][0]), 0):
             raise MismatchError(
-                f"SyncCallback: the first epoch is {every[odd][0]} on rank {odd}, but {every[0][0]} on rank 0; pass "
-                "fit(initial_epoch=comm.broadcast_object(epoch)), or give BackupAndRestore to all ranks"
+                f"SyncCallback: the first epoch is {gathered[odd_rank][0]} on rank {odd_rank}, "
+                f"but {gathered[0][0]} on rank 0; pass fit(initial_epoch=comm.broadcast_object(epoch)), "
+                "or give BackupAndRestore to all ranks"
             )
         layers = [each for each in self._held.values() if isinstance(each, keras.Layer)]
         if self._comm.size > 1:
             check_losses(model)
-            check_layers(self._comm, layers, is_resumed=every[0][1] > 0)
-        self._plain = {path: x for path, x in self._held.items() if not (isinstance(x, keras.Layer) or wrapper_of(x))}
-        self._plain_steps = {path: steps_of(x) for path, x in self._plain.items()}
+            check_layers(self._comm, layers, is_resumed=gathered[0][1] > 0)
+        self._plain_optimizers = {
+            path: x for path, x in self._held.items() if not (isinstance(x, keras.Layer) or wrapper_of(x))
+        }
+        self._plain_steps = {path: steps_of(x) for path, x in self._plain_optimizers.items()}
         normalizations = [each for each in layers if isinstance(each, keras.layers.Normalization)]
         before = [x.tobytes() for each in normalizations for x in each.get_weights()]
         for wrapper in self._wrappers:
@@ -110,9 +116,9 @@ class SyncCallback(keras.callbacks.Callback):
             model.test_function = model.predict_function = None
             model.make_train_function(force=True)
 
-    def _check_plain(self) -> None:
-        """Raises InvalidArgument for an optimizer that is not wrapped, and has stepped."""
-        for path, optimizer in self._plain.items() if self._comm.size > 1 else ():
+    def _check_plain_optimizers(self) -> None:
+        """Raises InvalidArgument if an optimizer that is not wrapped has taken a step."""
+        for path, optimizer in self._plain_optimizers.items() if self._comm.size > 1 else ():
             if steps_of(optimizer) != self._plain_steps[path]:
                 raise InvalidArgument(
                     f"SyncCallback: {path} is a plain optimizer, so the ranks' weights differ; wrap it in "
@@ -120,63 +126,66 @@ class SyncCallback(keras.callbacks.Callback):
                 )
 
     def _end_training_loop(self) -> None:
-        self._is_due, model = False, self.model
+        self._is_loop_open, model = False, self.model
         idle_steps = self._finish_with_others(model) if self._comm.size > 1 else 0
         for wrapper in self._wrappers:
             wrapper.synchronize(model.trainable_weights, model.non_trainable_weights, idle_steps)
-        self._check_plain()
+        self._check_plain_optimizers()
         with self._replicas.explaining("at the end of an epoch"):
             self._results = metrics.combine(model, self._comm, may_be_same=False)
 
     def _finish_with_others(self, model: Any) -> int:
-        """Takes the steps that other ranks still have, and counts them. Several optimizers may come in any order."""
+        """Takes idle steps until all ranks have ended the epoch, and returns their number.
+
+        The steps of several optimizers may come in any order.
+        """
         for wrapper in self._wrappers:  # JAX may still be running the last step.
             steps_of(wrapper.optimizer)
-        asked, steps = dict.fromkeys(self._wrappers), 0
-        while asked:
-            for wrapper, work in list(asked.items()):
+        pending, steps = dict.fromkeys(self._wrappers), 0
+        while pending:
+            for wrapper, work in list(pending.items()):
                 join = wrapper.replicas.join
                 with wrapper.replicas.explaining("at the end of an epoch"):
-                    work = asked[wrapper] = work or join.announce(0, stops=model.stop_training)
-                    if len(asked) > 1 and not work.done():
+                    work = pending[wrapper] = work or join.announce(0, stops=model.stop_training)
+                    if len(pending) > 1 and not work.done():
                         time.sleep(1e-4)
                         continue
                     answer = work.result()
                 if answer[0]:
                     wrapper.take_idle_step(answer, model.trainable_variables)
-                    asked[wrapper], steps = None, steps + 1
+                    pending[wrapper], steps = None, steps + 1
                 else:
                     join.end()
-                    del asked[wrapper]
+                    del pending[wrapper]
         return steps
 
     def on_test_begin(self, logs: Any = None) -> None:
-        if self._is_due:
+        if self._is_loop_open:
             self._end_training_loop()
         elif not self._has_started and self._comm.size > 1:
-            self._is_alone = not self._replicas.all_evaluate()
-            if not self._is_alone:
+            self._evaluates_alone = not self._replicas.all_evaluate()
+            if not self._evaluates_alone:
                 self._build_optimizer()
 
     def _merge_evaluation(self, logs: dict[str, Any]) -> None:
-        if not self._is_alone:
+        if not self._evaluates_alone:
             with self._replicas.explaining("at the end of an evaluation"):
                 metrics.merge_logs(self._comm, logs, metrics.combine(self.model, self._comm, may_be_same=True))
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        if self._is_due:
+        if self._is_loop_open:
             self._end_training_loop()
         model, self._logs = self.model, {} if logs is None else logs
         rate = float(keras.ops.convert_to_numpy(getattr(model.optimizer, "learning_rate", 0.0)))
         with self._replicas.explaining("at the end of an epoch"):
-            every = self._comm.allgather_object((f"{rate:.6g}", getattr(model, "stop_training", False)))
+            gathered = self._comm.allgather_object((f"{rate:.6g}", getattr(model, "stop_training", False)))
             metrics.merge_logs(self._comm, self._logs, self._results)
-        if odd := next((rank for rank, each in enumerate(every) if each[0] != every[0][0]), 0):
+        if odd_rank := next((rank for rank, each in enumerate(gathered) if each[0] != gathered[0][0]), 0):
             raise MismatchError(
-                f"SyncCallback: the learning rate is {every[odd][0]} on rank {odd}, but {every[0][0]} on rank 0; "
-                "wanted SyncCallback before the callbacks that read metrics"
+                f"SyncCallback: the learning rate is {gathered[odd_rank][0]} on rank {odd_rank}, "
+                f"but {gathered[0][0]} on rank 0; wanted SyncCallback before the callbacks that read metrics"
             )
-        model.stop_training = any(each[1] for each in every)
+        model.stop_training = any(each[1] for each in gathered)
 
     def on_train_end(self, logs: Any = None) -> None:
         self._has_started = False
@@ -184,27 +193,33 @@ class SyncCallback(keras.callbacks.Callback):
             logs.update({name: self._logs[name] for name in logs.keys() & self._logs.keys()})
 
     def _agree_on_stop(self, epoch: int, logs: Any) -> None:
-        """Follows the other callbacks, and so also keeps ranks from reading a file that another is still writing."""
+        """Stops all ranks if any has stopped.
+
+        It runs after the other callbacks, so it also keeps ranks from reading a file that another is still writing.
+        """
         with self._replicas.explaining("at the end of an epoch"):
             self.model.stop_training = any(self._comm.allgather_object(self.model.stop_training))
 
     def _share_best_weights(self, logs: Any) -> None:
-        restores = any(getattr(each, "restore_best_weights", False) for each in self._listed)
+        restores = any(getattr(each, "restore_best_weights", False) for each in self._all_callbacks)
         with self._replicas.explaining("at the end of training"):
-            if any(every := self._comm.allgather_object(restores)) and not all(every):
-                self._replicas.equalize(self.model.weights, root=every.index(True))
+            if any(gathered := self._comm.allgather_object(restores)) and not all(gathered):
+                self._replicas.equalize(self.model.weights, root=gathered.index(True))
 
 
 @once
-def _watch_callback_lists() -> None:
-    """Keras tells a callback nothing of the others, and gives it only a copy of what evaluate() returns."""
+def _patch_callback_lists() -> None:
+    """Patches CallbackList, so that SyncCallback sees the other callbacks and can change what evaluate() returns.
+
+    Keras tells a callback nothing of the others, and gives it only a copy of those logs.
+    """
     lists = keras.callbacks.CallbackList
     set_model, on_test_end = lists.set_model, lists.on_test_end
 
     def set_model_and_list(self: Any, model: Any) -> None:
         for each in self.callbacks:
             if isinstance(each, SyncCallback):
-                each._listed = self.callbacks
+                each._all_callbacks = self.callbacks
         set_model(self, model)
 
     def on_test_end_with_merge(self: Any, logs: Any = None) -> None:

@@ -1,4 +1,4 @@
-"""What a GradientMean adds to a Keras checkpoint. Keras ignores it if the optimizer that loads is not wrapped."""
+"""Saves and loads a GradientMean in a Keras checkpoint. Keras ignores the entry if the optimizer is not wrapped."""
 
 import warnings
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from ..comm import Communicator
 from ..training.gradients.auto.candidates import CHOICES
 from ..training.gradients.reducer import read_entry
 from ..training.state.state_dicts import Entries
-from .gradients import WHO, GradientMean
+from .gradients import CALLER, GradientMean
 
 VERSION = 1
 _FEEDBACK = "feedback_"  # Keras stores no dicts, so the keys of that entry begin with this.
@@ -22,7 +22,7 @@ State = dict[str, Any]
 
 
 class Saved(keras.layers.Layer):
-    """An attribute of the optimizer, which Keras saves and loads with it. It has no variables of Keras's."""
+    """A layer without variables that is attached to the optimizer, so that Keras saves and loads pycoll's state."""
 
     def __init__(self, save: Callable[[], State], load: Callable[[State], None]) -> None:
         super().__init__(name="pycoll")
@@ -38,7 +38,7 @@ class Saved(keras.layers.Layer):
 
 
 def state_of(mean: GradientMean, comm: Communicator) -> State:
-    """Does not communicate, since often only one rank saves."""
+    """Returns this rank's state for a checkpoint. It does not communicate, since often only one rank saves."""
     mean.reset.wait()
     state: State = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "is_common": int(mean.is_common)}
     state |= {"step": mean.store.step, "scale": mean.store.scale or 1.0, "reset_step": mean.reset.step}
@@ -57,10 +57,13 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
 
 
 def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int]) -> bool:
-    """True if it is this rank's own state, with which training continues exactly. sizes: empty if not yet known."""
-    check_version(WHO, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
+    """Loads the state, and returns whether it is this rank's own, with which training continues exactly.
+
+    sizes: those of the trained variables, or empty if they are not yet known.
+    """
+    check_version(CALLER, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
     entry = {key.removeprefix(_FEEDBACK): np.asarray(x).item() for key, x in state.items() if key.startswith(_FEEDBACK)}
-    feedback = read_entry(Entries(WHO, lift_feedback({"feedback": entry}), comm.rank))
+    feedback = read_entry(Entries(CALLER, lift_feedback({"feedback": entry}), comm.rank))
     fits = not sizes or list(state["sizes"]) == sizes
     is_own = fits and (state["rank"], state["ranks"]) == (comm.rank, comm.size)
     is_usable = is_own or (fits and bool(state["is_common"]))
@@ -70,10 +73,10 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
         return {int(key): np.array(state[f"{kind}_{key}"]) for _, _, key in names}
 
     if not is_usable and any(arrays(kind, True) for kind in ("residual", "accumulated", "shared")):
-        whose = f"rank {state['rank']} of {state['ranks']}" if fits else "other trainable variables"
+        origin = f"rank {state['rank']} of {state['ranks']}" if fits else "other trainable variables"
         advice = "; load each rank's own file, or one that was saved after a SyncCallback's epoch" * fits
         sentence = (
-            f"{WHO}: rank {comm.rank} of {comm.size} got the residuals of {whose}, and starts without any{advice}"
+            f"{CALLER}: rank {comm.rank} of {comm.size} got the residuals of {origin}, and starts without any{advice}"
         )
         warnings.warn(sentence, RuntimeWarning, level_of_program())
     mean.store.load("residuals", arrays("residual", is_usable))

@@ -15,7 +15,10 @@ from ..training.gradients.masked_weights import MaskedWeights
 
 
 class ErrorReset:
-    """shared: the weights that all ranks have been told of. It is empty until a step has left equal ones."""
+    """Exchanges the ranks' weight changes, one fragment per step.
+
+    shared: the weights that all ranks know. It is empty until a step has left all ranks with equal weights.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._host = comm, HostMean()
@@ -24,14 +27,14 @@ class ErrorReset:
         self.restart([])
 
     def restart(self, shared: list[np.ndarray]) -> None:
-        """Discards the exchange. It changes no mean of the ranks' weights, so nothing is lost to that."""
+        """Restarts from `shared`, discarding the pending exchange, which would not change the ranks' mean weights."""
         self.wait()
         self.shared = [np.array(each, np.float32) for each in shared]
         self.correction = np.empty(0, np.float32)  # of the last fragment that was sent
         self._masked = [MaskedWeights() for _ in range(FRAGMENTS)]
 
     def advance(self, codec: Codec | None, weights: list[np.ndarray], corrections: list[np.ndarray]) -> None:
-        """Fills in what is to be added to the weights, and sends the next fragment during the next step."""
+        """Fills `corrections` with what to add to the weights, and starts sending the next fragment."""
         for each in corrections:
             each[...] = 0
         if not self.shared:
@@ -46,33 +49,37 @@ class ErrorReset:
         self._work = start_mean(self._comm, self._mean, codec, Feedback(residual=self.correction), self.step)
         self._sent = changes
         if self._host.has_neighbours:
-            # wait() must not need them, since one rank may save alone. So all take the host's mean change now. Their
-            # next corrections then differ only by their parts of the host's error, and can be averaged too.
+            # wait() must not need the host's other ranks, since one rank may save alone. So all take the host's mean
+            # change now. Their next corrections then differ only by their parts of the host's error, and can be
+            # averaged too.
             both = np.concatenate([due, changes])
             due, self._sent = np.split(self._host.of(both, out=np.empty_like(both)), [due.size])
-            for part, values in _pairs(corrections, self._sent - changes, self.step):
+            for part, values in _pair_with_fragments(corrections, self._sent - changes, self.step):
                 part[...] = values
-        for part, values in _pairs(corrections, due, self.step - 1) if due.size else ():
+        for part, values in _pair_with_fragments(corrections, due, self.step - 1) if due.size else ():
             part[...] = values
         return None
 
     def wait(self) -> None:
-        """Ends the exchange, if there is one. A rank's weights then take the mean in place of what it has sent."""
+        """Waits for the pending exchange, if any.
+
+        The rank's next correction replaces what it has sent with the mean.
+        """
         work, self._work = self._work, None
         if work:
             work.wait()
             if (masked := self._masked[self.step % FRAGMENTS].wait()) is not None:
                 self._mean[masked] = self.correction[masked] = 0
-            for part, mean in _pairs(self.shared, self._mean, self.step):
+            for part, mean in _pair_with_fragments(self.shared, self._mean, self.step):
                 part += mean
             self.correction += self._mean - self._sent
 
     def close(self) -> None:
-        """Follows an error, so that no neighbour waits for this rank."""
+        """Closes the communicator within the host after an error, so that no neighbour waits for this rank."""
         self._host.close()
 
 
-def _pairs(arrays: list[np.ndarray], flat: np.ndarray, step: int) -> list[tuple[np.ndarray, np.ndarray]]:
+def _pair_with_fragments(arrays: list[np.ndarray], flat: np.ndarray, step: int) -> list[tuple[np.ndarray, np.ndarray]]:
     parts = [fragment_of(array, step) for array in arrays]
     pieces = np.split(flat, np.cumsum([part.size for part in parts])[:-1])
     return [(part, piece.reshape(part.shape)) for part, piece in zip(parts, pieces, strict=True)]

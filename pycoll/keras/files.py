@@ -1,4 +1,4 @@
-"""Of ranks whose Keras callbacks name the same file, only the first one writes it."""
+"""Lets only the lowest rank write a file that the Keras callbacks of several ranks name."""
 
 import os
 import secrets
@@ -16,35 +16,35 @@ _PATHS = {callbacks.ModelCheckpoint: "filepath", callbacks.CSVLogger: "filename"
 _PATHS[callbacks.BackupAndRestore] = "backup_dir"
 
 
-def leave_one_writer(comm: Communicator, listed: list[Any]) -> None:
+def leave_one_writer(comm: Communicator, callback_list: list[Any]) -> None:
     """Replaces, in the list, each callback whose file a lower rank writes. Collective.
 
-    Hosts may have different folders under one path, and each then needs its file. So the ranks leave marks in them.
+    Hosts may have different folders under one path, and each then needs its file. Marker files show which are shared.
     """
     paths = {
         i: path if "://" in (path := str(getattr(each, name))) else os.path.realpath(path)
-        for i, each in enumerate(listed)
+        for i, each in enumerate(callback_list)
         for kind, name in _PATHS.items()
         if isinstance(each, kind)
     }
-    every = comm.allgather_object((set(paths.values()), secrets.token_hex(8)))
+    gathered = comm.allgather_object((set(paths.values()), secrets.token_hex(8)))
 
-    def mark(path: str, rank: int) -> Path:
-        """In the innermost folder that the path names before any {epoch}. An object store is always shared."""
-        return Path(path.partition("{")[0] + "_").parent / f".pycoll-{every[rank][1]}"
+    def marker(path: str, rank: int) -> Path:
+        """Returns a rank's marker file, in the innermost folder before any {epoch}. An object store needs none."""
+        return Path(path.partition("{")[0] + "_").parent / f".pycoll-{gathered[rank][1]}"
 
-    with ExitStack() as marks:
+    with ExitStack() as cleanup:
         for path in paths.values():
-            if "://" not in path and any(path in theirs for theirs, _ in every[comm.rank + 1 :]):
+            if "://" not in path and any(path in theirs for theirs, _ in gathered[comm.rank + 1 :]):
                 with suppress(OSError):  # The callback will say what is wrong with the folder.
-                    mark(path, comm.rank).parent.mkdir(parents=True, exist_ok=True)
-                    mark(path, comm.rank).touch()
-                    marks.callback(mark(path, comm.rank).unlink, missing_ok=True)
+                    marker(path, comm.rank).parent.mkdir(parents=True, exist_ok=True)
+                    marker(path, comm.rank).touch()
+                    cleanup.callback(marker(path, comm.rank).unlink, missing_ok=True)
         comm.barrier()
         for i, path in paths.items():
-            lower = (rank for rank in range(comm.rank) if path in every[rank][0])
-            if any("://" in path or mark(path, rank).exists() for rank in lower):
-                listed[i] = _without_writing(listed[i], path)
+            lower = (rank for rank in range(comm.rank) if path in gathered[rank][0])
+            if any("://" in path or marker(path, rank).exists() for rank in lower):
+                callback_list[i] = _without_writing(callback_list[i], path)
         comm.barrier()
 
 

@@ -21,13 +21,13 @@ from ..training.gradients.reducer import Reducer
 from ..training.gradients.store import FeedbackStore
 from .error_reset import ErrorReset
 
-WHO = "DistributedOptimizer"
-_LONG = 1 << 20  # bytes
+CALLER = "DistributedOptimizer"
+_UNPACKED_BYTES = 1 << 20  # Arrays of at least this size are not packed with others.
 Arrays = dict[int, np.ndarray]
 
 
 class NumpyLayout:
-    """A FeedbackStore's Layout of arrays without gaps."""
+    """The FeedbackStore layout that packs NumPy arrays back to back."""
 
     is_numpy = True
 
@@ -46,25 +46,32 @@ class NumpyLayout:
 
 
 class GradientMean:
-    """Has all that differs between ranks: residuals, accumulated gradients, and the state of error reset."""
+    """Averages the gradients over the ranks.
+
+    It holds all that differs between them: residuals, accumulated gradients, and the state of error reset.
+    """
 
     def __init__(self, codec: Any, error_reset: bool) -> None:
-        """Raises InvalidArgument."""
-        how, self.always_resets, self._reset_codec = optimizer_codec(WHO, codec, error_reset=error_reset)
-        if how and (how.momentum or how.clip_norm):
-            raise InvalidArgument(f"{WHO}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead")
-        if how and how.codec.has_encoded_factors:
-            raise InvalidArgument(f'{WHO}: got {codec!r}, which is only for torch; wanted a codec such as "elias:2"')
-        self.reducer = Reducer(how, is_numpy=True, can_roll_back=False)
+        """Raises InvalidArgument for a codec that Keras optimizers cannot use."""
+        compression, self.always_resets, self._reset_codec = optimizer_codec(CALLER, codec, error_reset=error_reset)
+        if compression and (compression.momentum or compression.clip_norm):
+            raise InvalidArgument(
+                f"{CALLER}: got {codec!r}, wanted momentum and clipping in the Keras optimizer instead"
+            )
+        if compression and compression.codec.has_encoded_factors:
+            raise InvalidArgument(f'{CALLER}: got {codec!r}, which is only for torch; wanted a codec such as "elias:2"')
+        self.reducer = Reducer(compression, is_numpy=True, can_roll_back=False)
         self.accumulated: Arrays = {}  # They are multiplied by the loss scale, as the residuals are.
-        self.is_common = True  # All ranks have the same of both.
+        self.is_common = True  # All ranks have the same residuals and accumulated gradients.
 
     def connect(self, comm: Communicator) -> None:
         self._comm, self.reset = comm, ErrorReset(comm)
-        self.reducer = Reducer(drop_auto_in_shared_memory(self.how, comm), comm, is_numpy=True, can_roll_back=False)
+        self.reducer = Reducer(
+            drop_auto_in_shared_memory(self.compression, comm), comm, is_numpy=True, can_roll_back=False
+        )
 
     @property
-    def how(self) -> Compression | None:
+    def compression(self) -> Compression | None:
         return self.reducer.compression
 
     @property
@@ -77,7 +84,7 @@ class GradientMean:
 
     @property
     def resets(self) -> bool:
-        """Whether the present step ends with an exchange of error reset."""
+        """Whether the current step ends with an exchange for error reset."""
         return self.always_resets or bool(self.auto and self.auto.choice.error_reset)
 
     @property
@@ -85,7 +92,10 @@ class GradientMean:
         return self.auto.at(0) if self.auto else self._reset_codec
 
     def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
-        """Writes `means`. Until an update, they are zeros, and the gradients accumulate here and not in Keras."""
+        """Writes the ranks' mean gradients to `means`.
+
+        Between updates it writes zeros, and accumulates instead of Keras.
+        """
         self.is_common = False
         if (change := scale / (self.store.scale or 1.0)) != 1:
             for array in self.accumulated.values():
@@ -102,7 +112,7 @@ class GradientMean:
         lossy = [key for key, x in gradients.items() if self.reducer.takes(x)]
         contents = Contents(np.empty(0, np.float32), sum(means[key].size for key in lossy))
         if self.auto:
-            self.reducer.choose_first([contents], self._describe)
+            self.reducer.choose_first([contents], self._describe_workload)
         note_end = self.reducer.note_bucket(contents, 0) if self.auto else lambda: None
         if self.reset.shared:
             for key, mean in means.items():
@@ -112,20 +122,21 @@ class GradientMean:
         note_end()
         self.reducer.end_pass()
         if self.auto:
-            self.reducer.adapt(self._describe)
+            self.reducer.adapt(self._describe_workload)
 
     def _allreduce(self, gradients: Arrays, means: Arrays, lossy: list[int]) -> None:
-        codec = self.how.codec.at(self.store.step) if self.how else None
+        codec = self.compression.codec.at(self.store.step) if self.compression else None
         lossy = lossy if codec else []
         # A list is packed into one array, which saves messages for short ones, and costs two copies for long ones.
         lists: dict[object, list[int]] = {}
         for key, x in gradients.items():
-            is_alone = x.nbytes >= _LONG and not (codec and codec.is_sparse and key in lossy)  # It selects from all.
+            # A sparse codec selects from all arrays together.
+            is_alone = x.nbytes >= _UNPACKED_BYTES and not (codec and codec.is_sparse and key in lossy)
             lists.setdefault(key if is_alone else (x.dtype.name, key in lossy), []).append(key)
         works = []
         packed: Arrays = {}
         for keys in lists.values():
-            if not (self.how and keys[0] in lossy):
+            if not (self.compression and keys[0] in lossy):
                 both = [[each[key].ravel() for key in keys] for each in (gradients, means)]
                 given, out = (each if len(keys) > 1 else each[0] for each in both)
                 works.append(self.reducer.start(Bucket(given, out=out)))
@@ -149,13 +160,13 @@ class GradientMean:
         for key, matrix in packed.items():
             means[key][...] = matrix
 
-    def _describe(self, work: Workload) -> Workload:
+    def _describe_workload(self, work: Workload) -> Workload:
         allows_error_reset = bool(self.auto and self.auto.allows_error_reset)
         return work._replace(senders=senders_of(self._comm), allows_error_reset=allows_error_reset, is_compiled=True)
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
-        """The mean of an embedding's sparse gradients, with each row once. length: the number of all its rows."""
-        indices, rows = _merged(indices, rows)
+        """Returns the mean of an embedding's sparse gradients, with each row once. `length` is its number of rows."""
+        indices, rows = _merge_duplicate_rows(indices, rows)
         counts = self._comm.allgather(np.array([len(indices)])).tolist()
         if sum(counts) > 2 * length:  # An all-reduce of the whole table sends less.
             table = np.zeros((length, *rows.shape[1:]), rows.dtype)
@@ -164,18 +175,21 @@ class GradientMean:
             used[indices] = 1
             indices = np.flatnonzero(self._comm.allreduce(used, "max")).astype(indices.dtype)
             return indices, self._comm.allreduce(table, "avg")[indices]
-        every = self._comm.allgather(rows.ravel(), counts=[count * math.prod(rows.shape[1:]) for count in counts])
+        all_rows = self._comm.allgather(rows.ravel(), counts=[count * math.prod(rows.shape[1:]) for count in counts])
         indices = self._comm.allgather(indices, counts=counts)
-        return _merged(indices, every.reshape(len(indices), *rows.shape[1:]) / self._comm.size)
+        return _merge_duplicate_rows(indices, all_rows.reshape(len(indices), *rows.shape[1:]) / self._comm.size)
 
     def share(self) -> None:
-        """Averages what is still to be sent, so that any one rank's checkpoint has all of it. Collective."""
+        """Averages the residuals and accumulated gradients, so that any one rank's checkpoint has them all.
+
+        Collective.
+        """
         for array in (*self.store.tensors(), *(x for _, x in sorted(self.accumulated.items()))):
             self._comm.allreduce(array, "avg")
         self.is_common = True
 
 
-def _merged(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _merge_duplicate_rows(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     order = np.argsort(indices, kind="stable")
     unique, starts = np.unique(indices[order], return_index=True)
     return unique, np.add.reduceat(rows[order], starts) if len(unique) else rows

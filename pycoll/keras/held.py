@@ -1,4 +1,4 @@
-"""The layers and optimizers that a model holds, and what of them cannot be as in one process."""
+"""Finds the layers and optimizers in a model, and checks for those that would not behave as in one process."""
 
 import warnings
 import zlib
@@ -12,16 +12,19 @@ from ..comm import Communicator
 from ..errors import InvalidArgument, MismatchError
 
 
-def held_by(thing: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """Each layer and optimizer once, with its path, also within lists and dicts. Keras has no public way to them."""
-    is_layer = isinstance(thing, keras.Layer)
-    if id(thing) in seen or not (is_layer or isinstance(thing, (keras.Optimizer, list, tuple, dict))):
+def held_by(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """Yields each layer and optimizer once with its path, also within lists and dicts.
+
+    Keras has no public API for it.
+    """
+    is_layer = isinstance(value, keras.Layer)
+    if id(value) in seen or not (is_layer or isinstance(value, (keras.Optimizer, list, tuple, dict))):
         return
-    seen.add(id(thing))
-    if is_layer or isinstance(thing, keras.Optimizer):
-        yield path, thing
-    if not isinstance(thing, keras.Optimizer):
-        items = vars(thing).items() if is_layer else thing.items() if isinstance(thing, dict) else enumerate(thing)
+    seen.add(id(value))
+    if is_layer or isinstance(value, keras.Optimizer):
+        yield path, value
+    if not isinstance(value, keras.Optimizer):
+        items = vars(value).items() if is_layer else value.items() if isinstance(value, dict) else enumerate(value)
         for name, each in sorted(items, key=lambda item: str(item[0]).startswith("_")):  # Public names make the paths.
             yield from held_by(each, f"{path}.{name}", seen)
 
@@ -36,14 +39,14 @@ def check_layers(comm: Communicator, layers: list[Any], *, is_resumed: bool) -> 
     A Normalization only causes a warning, since all ranks take rank 0's.
     """
     adapted = [layer for layer in layers if hasattr(layer, "adapt")]
-    every = comm.allgather_object([zlib.crc32(repr(_adapted_state(layer)).encode()) for layer in adapted])
-    for layer, checksums in zip(adapted, zip(*every, strict=False), strict=False):
+    gathered = comm.allgather_object([zlib.crc32(repr(_adapted_state(layer)).encode()) for layer in adapted])
+    for layer, checksums in zip(adapted, zip(*gathered, strict=False), strict=False):
         if len(set(checksums)) > 1:
-            begin, advice = f"the ranks have adapted {layer.name} to different data", "adapt it to the same on all"
+            problem, advice = f"the ranks have adapted {layer.name} to different data", "adapt it to the same on all"
             if not isinstance(layer, keras.layers.Normalization):
-                raise MismatchError(f"SyncCallback: {begin}, so they compute different functions; {advice}")
+                raise MismatchError(f"SyncCallback: {problem}, so they compute different functions; {advice}")
             if not is_resumed:
-                warn(f"{begin}, so all take rank 0's statistics; {advice}")
+                warn(f"{problem}, so all take rank 0's statistics; {advice}")
     for layer in layers:
         if isinstance(layer, keras.layers.BatchNormalization) and layer.synchronized and layer.trainable:
             raise InvalidArgument(

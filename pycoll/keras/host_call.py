@@ -15,7 +15,7 @@ Spec = tuple[tuple[int, ...], str]  # the shape and type of an output
 
 BACKEND: str = keras.backend.backend()
 _ALIGNMENT = 64  # TensorFlow takes over only memory that is aligned to so many bytes.
-_SHORT = 1 << 16  # Shorter arrays are cheaper to copy than to hand over.
+_MIN_ZERO_COPY_BYTES = 1 << 16  # Shorter arrays are cheaper to copy than to hand over.
 
 
 def spec_of(x: Any) -> Spec:
@@ -23,17 +23,17 @@ def spec_of(x: Any) -> Spec:
 
 
 def bits_of(x: Any) -> Any:
-    """The bits of float32 as int32. Older releases of Keras lack ops.view."""
+    """Returns the bits of float32 values as int32. Older releases of Keras lack ops.view."""
     x, framework = keras.ops.cast(keras.ops.convert_to_tensor(x), "float32"), sys.modules[BACKEND]
     return framework.bitcast(x, "int32") if BACKEND == "tensorflow" else x.view(getattr(framework, "int32", "int32"))
 
 
 def is_traced(tensors: Sequence[Any]) -> bool:
-    """Whether operations on them are being recorded, to run later, often or never."""
+    """Returns whether operations on the tensors are being traced into a graph rather than run."""
     if BACKEND == "jax":
         import jax
 
-        # What a traced function has captured keeps its value, but the result of any operation there has none.
+        # A tensor that a traced function has captured is no Tracer, but the result of any operation there is.
         return any(isinstance(x, jax.core.Tracer) for x in (*tensors, jax.numpy.negative(0)))
     if BACKEND == "tensorflow":
         import tensorflow as tf
@@ -43,14 +43,17 @@ def is_traced(tensors: Sequence[Any]) -> bool:
 
 
 def cond(condition: Any, if_true: Callable[[], Any], if_false: Callable[[], Any]) -> Any:
-    """As ops.cond, with which JAX would trace and compile both branches anew in each step that is not compiled."""
+    """Works like ops.cond, but uses a plain `if` outside a trace, where JAX would recompile in each step."""
     if is_traced([condition]):
         return keras.ops.cond(condition, if_true, if_false)
     return if_true() if condition else if_false()
 
 
 class HostCall:
-    """Reuses the memory of outputs that the framework has dropped, since new pages cost more than an all-reduce."""
+    """Calls a NumPy function from a training step.
+
+    It reuses the memory of outputs that the framework has dropped, since new pages cost more than an all-reduce.
+    """
 
     def __init__(self) -> None:
         self._buffers: dict[int, tuple[np.ndarray, weakref.ref[np.ndarray]]] = {}
@@ -74,8 +77,8 @@ class HostCall:
         outputs = []
         for i, (shape, dtype) in enumerate(specs):
             nbytes = math.prod(shape) * np.dtype(dtype).itemsize
-            memory, user = self._buffers.get(i, (np.empty(0, np.uint8), lambda: None))
-            if len(memory) != nbytes + _ALIGNMENT or user() is not None:
+            memory, last_output = self._buffers.get(i, (np.empty(0, np.uint8), lambda: None))
+            if len(memory) != nbytes + _ALIGNMENT or last_output() is not None:
                 memory = np.empty(nbytes + _ALIGNMENT, np.uint8)
             outputs.append(np.ndarray(shape, dtype, memory, -memory.ctypes.data % _ALIGNMENT))
             self._buffers[i] = memory, weakref.ref(outputs[-1])
@@ -89,7 +92,7 @@ class HostCall:
             outputs = self._outputs(specs)
             function([np.asarray(x) for x in tensors], outputs)
             take = tf.experimental.dlpack.from_dlpack
-            return [tf.constant(y.copy()) if y.nbytes < _SHORT else take(y.__dlpack__()) for y in outputs]
+            return [tf.constant(y.copy()) if y.nbytes < _MIN_ZERO_COPY_BYTES else take(y.__dlpack__()) for y in outputs]
 
         # Unlike numpy_function, it copies no input. XLA cannot compile it, and its error then shows this name.
         with tf.device("CPU"):
@@ -109,7 +112,7 @@ class HostCall:
             return outputs
 
         # No side effect is declared, which would cost 0.3 ms. The result is used, so the call runs exactly once.
-        like = [jax.ShapeDtypeStruct(*spec) for spec in specs]
+        result_shapes = [jax.ShapeDtypeStruct(*spec) for spec in specs]
         if jax.default_backend() == "cpu":
-            return list(buffer_callback(in_place, like)(*inputs))
-        return list(jax.pure_callback(copying, like, *inputs))
+            return list(buffer_callback(in_place, result_shapes)(*inputs))
+        return list(jax.pure_callback(copying, result_shapes, *inputs))

@@ -17,12 +17,15 @@ from .host_call import BACKEND
 
 
 class Join:
-    """on_stop: is called when another rank wants to stop. No message is sent without it, which is outside of fit()."""
+    """Exchanges the ranks' batch sizes and stop requests in every step.
+
+    on_stop: is called when another rank wants to stop. Outside of fit() it is None, and no message is sent.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self.on_stop: Callable[[], None] | None = None
-        self.answer: np.ndarray | None = None  # A rank that has left its loop has it before the step.
+        self.answer: np.ndarray | None = None  # A rank that has left its loop knows this before the step.
         self.has_idle_ranks = False
         self._work: Any = None
         # TensorFlow knows the size only when the step runs, and a nested tf.function may capture only a variable.
@@ -35,15 +38,18 @@ class Join:
             self.batch_size = size
 
     def announce(self, size: int, *, stops: bool = False) -> Any:
-        """The Work's result has the largest size, the negated smallest, and whether any rank stops."""
+        """Starts the step's allreduce.
+
+        Its result is the largest batch size, the negated smallest, and whether any rank stops.
+        """
         return self._comm.allreduce(np.array([size, -size, stops], np.int64), "max", wait=False)
 
     def end(self) -> None:
-        """Follows the epoch's last answer. An earlier one that was not read must not stop the next fit()."""
+        """Ends the epoch's exchanges, and drops any unread result, which must not stop the next fit()."""
         self.on_stop = self._work = None
 
     def weight(self, size: int, *, is_overlapped: bool) -> float:
-        """The factor of this rank's gradient, by which the ranks' mean is that of the whole batch.
+        """Returns the factor for this rank's gradient that makes the ranks' mean that of the whole batch.
 
         is_overlapped: the step waits for no other rank, as under error reset. It then reads the previous answer.
         """

@@ -1,4 +1,4 @@
-"""The metrics of all ranks' data, which are computed from the sum of the metrics' variables."""
+"""Computes the metrics of all ranks' data from the sum of the metrics' variables."""
 
 import dis
 import inspect
@@ -15,7 +15,7 @@ Results = dict[str, tuple[Any, Any]]  # by name: this rank's own value, and that
 
 
 def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
-    """Leaves the combined state in the metrics. Collective.
+    """Combines the ranks' metric variables in place, and returns the local and the combined results. Collective.
 
     may_be_same: equal states count once, since ranks often evaluate on the same data.
     """
@@ -39,7 +39,7 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
 
 
 def overwriting(held: Any) -> list[Any]:
-    """Those that assign and never add, such as a maximum or a last value. Keras declares their variables sums, too.
+    """Returns the metrics that assign and never add, such as a maximum. Keras declares their variables as sums too.
 
     It reads the bytecode of update_state, because a call with made-up data could have side effects.
     """
@@ -63,10 +63,10 @@ def merge_logs(comm: Communicator, logs: dict[str, Any], results: Results) -> No
     own = {name: keras.ops.convert_to_numpy(x) for name, x in logs.items() if keras.ops.is_tensor(x)}
     own |= {name: x for name, x in logs.items() if isinstance(x, (int, float, np.number, np.ndarray))}
     known = {name for name, x in own.items() if name in results and np.allclose(x, results[name][0], equal_nan=True)}
-    every = comm.allgather_object((own, known))
-    for name in dict.fromkeys(name for values, _ in every for name in values):
-        if name in known and all(name in theirs for values, theirs in every if name in values):
+    gathered = comm.allgather_object((own, known))
+    for name in dict.fromkeys(name for values, _ in gathered for name in values):
+        if name in known and all(name in theirs for values, theirs in gathered if name in values):
             logs[name] = results[name][1]
         else:
-            mean = np.mean([values[name] for values, _ in every if name in values], axis=0)
+            mean = np.mean([values[name] for values, _ in gathered if name in values], axis=0)
             logs[name] = mean if mean.ndim else float(mean)

@@ -21,7 +21,7 @@ from ..runtime.messages.agreement import agreement, all_equal, extremes_of
 from ..training.gradients.warnings import warn_if_sparse
 from ..training.state.checksums import INTERVAL, divergence, rounding_of
 from .checkpoint import Saved
-from .gradients import WHO, GradientMean
+from .gradients import CALLER, GradientMean
 from .host_call import BACKEND, HostCall, bits_of, cond, is_traced, spec_of
 from .replicas import Replicas, name_of
 
@@ -39,25 +39,29 @@ def distribute(
     error_reset: bool = False,
     **unsupported: Any,
 ) -> Any:
-    """DistributedOptimizer() for Keras. Returns the same optimizer. Collective."""
+    """Makes a Keras optimizer distributed in place and returns it, for DistributedOptimizer(). Collective."""
     comm = init() if comm is None else comm
-    with agreement(comm, WHO) as facts:
+    with agreement(comm, CALLER) as facts:
         if comm.size > 1:
             check_release()
         if named_parameters is not None or unsupported:
             got = next(iter(unsupported), "named_parameters")
-            raise InvalidArgument(f"{WHO}: got {got} with a Keras optimizer, wanted only comm, codec and error_reset")
+            raise InvalidArgument(
+                f"{CALLER}: got {got} with a Keras optimizer, wanted only comm, codec and error_reset"
+            )
         if wrapper_of(optimizer) or wrapper_of(getattr(optimizer, "inner_optimizer", None)):
-            raise InvalidArgument(f"{WHO}: got an optimizer that is distributed already, wanted a plain one")
+            raise InvalidArgument(f"{CALLER}: got an optimizer that is distributed already, wanted a plain one")
         if keras.distribution.distribution() or (BACKEND == "tensorflow" and _tf().distribute.has_strategy()):
-            raise InvalidArgument(f"{WHO}: a Keras distribution or a strategy averages gradients already, wanted none")
-        check_flag(WHO, "error_reset", error_reset)
+            raise InvalidArgument(
+                f"{CALLER}: a Keras distribution or a strategy averages gradients already, wanted none"
+            )
+        check_flag(CALLER, "error_reset", error_reset)
         mean = GradientMean(codec, error_reset)
         facts.update(optimizer=type(optimizer).__name__, codec=repr(codec), error_reset=error_reset)
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         facts["gradient_accumulation_steps"] = str(inner.gradient_accumulation_steps)
         facts.update({name: str(getattr(optimizer, name, None)) for name in ("initial_scale", "dynamic_growth_steps")})
-    _watch_loss_scaling()
+    _patch_loss_scaling()
     is_built_elsewhere = len(set(comm.allgather_object(optimizer.built))) > 1
     Wrapper(Replicas(comm, mean), optimizer, is_built_elsewhere=is_built_elsewhere)
     return optimizer
@@ -65,18 +69,21 @@ def distribute(
 
 def check_release() -> None:
     if release_of(keras.__version__) < release_of(_OLDEST):
-        raise Error(f"{WHO} needs Keras {_OLDEST} or newer, got {keras.__version__}: pip install 'keras>={_OLDEST}'")
+        raise Error(f"{CALLER} needs Keras {_OLDEST} or newer, got {keras.__version__}: pip install 'keras>={_OLDEST}'")
 
 
 def wrapper_of(optimizer: Any) -> Wrapper | None:
-    """None for anything but a distributed optimizer."""
+    """Returns the Wrapper of a distributed optimizer, and None for anything else."""
     wrapper = getattr(getattr(optimizer, "build", None), "__self__", None)
     return wrapper if isinstance(wrapper, Wrapper) else None
 
 
 @once
-def _watch_loss_scaling() -> None:
-    """Gradients must be averaged before a LossScaleOptimizer sees them, or a rank that overflows would skip alone."""
+def _patch_loss_scaling() -> None:
+    """Patches LossScaleOptimizer so that it sees averaged gradients.
+
+    Otherwise a rank whose gradients overflow would skip a step alone.
+    """
     construct = _LossScale.__init__
 
     @functools.wraps(construct)
@@ -84,8 +91,8 @@ def _watch_loss_scaling() -> None:
         wrapper = wrapper_of(inner_optimizer)
         if wrapper and kwargs.get("name") != "loss_scale_optimizer":  # compile() adds one by that name.
             raise InvalidArgument(
-                f"{WHO}: rank {wrapper.replicas.comm.rank} got LossScaleOptimizer({WHO}(...)), wanted "
-                f"{WHO}(LossScaleOptimizer(...)), so that all ranks skip the same steps"
+                f"{CALLER}: rank {wrapper.replicas.comm.rank} got LossScaleOptimizer({CALLER}(...)), wanted "
+                f"{CALLER}(LossScaleOptimizer(...)), so that all ranks skip the same steps"
             )
         construct(self, inner_optimizer, *args, **kwargs)
         if wrapper:  # Both average, since the program may go on with either. A checkpoint has the outer one's entry.
@@ -101,7 +108,7 @@ def _tf() -> Any:
 
 
 class Wrapper:
-    """Its methods of _METHODS replace those of the optimizer, which they call.
+    """Replaces the optimizer's methods in _METHODS with its own, which average gradients and call the originals.
 
     is_built_elsewhere: only some ranks' optimizers were built when they were wrapped, as when rank 0 has loaded one.
     Building the others cannot be collective then.
@@ -110,18 +117,19 @@ class Wrapper:
     def __init__(self, replicas: Replicas, optimizer: Any, *, is_built_elsewhere: bool) -> None:
         self.replicas, self._mean, self._comm = replicas, replicas.mean, replicas.comm
         self.trained: list[Any] = []  # the optimizer's variables, if it was not built before
-        self.model: Any = None  # SyncCallback names it.
+        self.model: Any = None  # SyncCallback sets it.
         self._has_started = self.has_stepped = False
         self.is_built_elsewhere = is_built_elsewhere
-        self._last: tuple[dict[int, str], bool] = {}, True  # step's kinds of gradients, and whether it was eager
-        self._handled: BaseException | None = None  # The program may train within an `except` block.
+        # These are the last step's kinds of gradients, and whether it ran eagerly.
+        self._last_step: tuple[dict[int, str], bool] = {}, True
+        self._handled_exception: BaseException | None = None  # The program may train within an `except` block.
         self._checks, self._weight = on_divergence() != "off", 1.0
         self._steps_before = steps_of(optimizer) if optimizer.built else None
         self._before_update, self._after_update = HostCall(), HostCall()
-        self.optimizer, self._plain = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
+        self.optimizer, self._original = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
         for name in _METHODS:
             setattr(
-                optimizer, name, getattr(self, name) if self._comm.size > 1 or name == "build" else self._plain[name]
+                optimizer, name, getattr(self, name) if self._comm.size > 1 or name == "build" else self._original[name]
             )
         if BACKEND == "torch" and self._comm.size > 1:
             optimizer.apply = sys.modules["torch"].compiler.disable(self.apply)
@@ -140,8 +148,11 @@ class Wrapper:
         self.replicas.synchronize(self.trained or trainable, others, self.optimizer.variables, idle_steps)
 
     def take_idle_step(self, answer: np.ndarray, trainable: Sequence[Any]) -> None:
-        """A step of zero gradients, with the collectives of this rank's last one. answer: of Join.announce()."""
-        (kinds, is_eager), variables = self._last, self.trained or trainable
+        """Takes a step of zero gradients, with the collectives of this rank's last step.
+
+        `answer` is from Join.announce().
+        """
+        (kinds, is_eager), variables = self._last_step, self.trained or trainable
         makers = {"none": lambda _: None, "dense": lambda x: None if is_eager else ops.zeros(*spec_of(x))}
         makers["sparse"] = lambda x: _tf().IndexedSlices(x[:0], ops.zeros(0, "int64"), x.shape)
         self.trained, self.replicas.join.answer = list(variables), answer
@@ -158,7 +169,7 @@ class Wrapper:
         return None
 
     @contextmanager
-    def _inside(self) -> Iterator[None]:
+    def _inside_optimizer(self) -> Iterator[None]:
         before, self.replicas.is_inside = self.replicas.is_inside, True
         try:
             yield
@@ -167,9 +178,9 @@ class Wrapper:
 
     def build(self, variables: Sequence[Any]) -> None:
         if self.optimizer.built:
-            return self._plain["build"](variables)
-        with self._inside():
-            self._plain["build"](variables)
+            return self._original["build"](variables)
+        with self._inside_optimizer():
+            self._original["build"](variables)
         self.optimizer.built, self.trained = True, list(variables)
         self.replicas.set_sizes(self.trained)
         if not (self.replicas.is_inside or self.is_built_elsewhere):
@@ -179,25 +190,25 @@ class Wrapper:
 
     def apply(self, grads: Sequence[Any], trainable_variables: Sequence[Any] | None = None) -> None:
         if self.replicas.is_inside or not len(grads):
-            return self._plain["apply"](grads, trainable_variables)
+            return self._original["apply"](grads, trainable_variables)
         variables = self.trained if trainable_variables is None else list(trainable_variables)
         if variables and not self.optimizer.built:
             self.build(variables)
         self.trained = self.trained or variables
-        places = {_identity(variable): key for key, variable in enumerate(self.trained)}
-        keys = [places.get(_identity(variable), -1) for variable in variables]
+        places = {_variable_id(variable): key for key, variable in enumerate(self.trained)}
+        keys = [places.get(_variable_id(variable), -1) for variable in variables]
         if len(keys) != len(grads) or -1 in keys:
             raise InvalidArgument(
-                f"{WHO}: rank {self._comm.rank} got {len(grads)} gradients, wanted each with a variable for which the "
-                "optimizer was built; build it after wrapping it"
+                f"{CALLER}: rank {self._comm.rank} got {len(grads)} gradients, wanted each with a variable for which "
+                "the optimizer was built; build it after wrapping it"
             )
         if not self._has_started and not (BACKEND == "jax" and is_traced(grads)):
             self.start(self.trained)
             # TensorFlow initializes the variables that a trace has made after it, and then traces again.
             self._has_started = not is_traced(grads)
         means, resets = self._average(dict(zip(keys, grads, strict=True)), self.trained, self.optimizer.variables)
-        with self._inside():
-            self._plain["apply"](means, trainable_variables)
+        with self._inside_optimizer():
+            self._original["apply"](means, trainable_variables)
 
         def correct() -> None:
             for variable, correction in zip(self.trained, self._corrections(self.trained), strict=True):
@@ -213,35 +224,39 @@ class Wrapper:
 
     def stateless_apply(self, optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
         if self.replicas.is_inside:
-            return self._plain["stateless_apply"](optimizer_variables, grads, trainable_variables)
+            return self._original["stateless_apply"](optimizer_variables, grads, trainable_variables)
         if self.is_built_elsewhere and not (self._has_started or self.has_stepped):
             raise MismatchError(
-                f"{WHO}: only some ranks have loaded the optimizer; add callbacks=[pycoll.keras.SyncCallback()] to "
+                f"{CALLER}: only some ranks have loaded the optimizer; add callbacks=[pycoll.keras.SyncCallback()] to "
                 "fit(), or load it on all"
             )
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)
-        with self._inside():
-            weights, state = self._plain["stateless_apply"](optimizer_variables, means, trainable_variables)
+        with self._inside_optimizer():
+            weights, state = self._original["stateless_apply"](optimizer_variables, means, trainable_variables)
         return weights if resets is None else self._corrected(weights, resets), state
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
-        """fit() ends with it, so it is where ranks without a SyncCallback learn that one had fewer batches."""
+        """Finalizes the weights and synchronizes the ranks, at the end of fit().
+
+        This is where ranks without a SyncCallback learn that one of them had fewer batches.
+        """
         if self.replicas.error:  # JAX has wrapped it in another type.
             raise self.replicas.error
-        with self._inside():
-            self._plain["finalize_variable_values"](var_list)
+        with self._inside_optimizer():
+            self._original["finalize_variable_values"](var_list)
         if self.replicas.is_inside:
             return
-        if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled):  # A fit() that fails calls it too.
+        # A fit() that fails calls it too.
+        if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled_exception):
             return
         if not self.has_stepped and self._steps_before not in (None, steps_of(self.optimizer)):
             raise Error(
-                f"{WHO}: it has stepped without averaging; compile the model again after wrapping its optimizer"
+                f"{CALLER}: it has stepped without averaging; compile the model again after wrapping its optimizer"
             )
         self.synchronize(var_list, [])
 
     def _average(self, given: dict[int, Any], weights: Sequence[Any], state: Sequence[Any]) -> tuple[list[Any], Any]:
-        """The mean gradients, and whether error reset follows the update: a tensor, or None if it never does."""
+        """Returns the mean gradients, and a tensor that says whether error reset follows, or None if it never does."""
         optimizer, mean = self.optimizer, self._mean
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
@@ -250,8 +265,8 @@ class Wrapper:
         if not self.has_stepped and mean.auto:
             mean.auto.optimizers = weakref.WeakSet([inner])
         if not self.has_stepped and not mean.auto:
-            warn_if_sparse(WHO, self._comm.rank, mean.how, weights)
-        self.has_stepped, self._handled = True, sys.exc_info()[1]
+            warn_if_sparse(CALLER, self._comm.rank, mean.compression, weights)
+        self.has_stepped, self._handled_exception = True, sys.exc_info()[1]
         self.replicas.set_sizes(weights)
 
         # Without a graph, each rank's Python may have used other variables. Their gradients count as zeros.
@@ -259,16 +274,18 @@ class Wrapper:
         if join.answer is None:
             kinds = {key: "sparse" if isinstance(x, slices) else "dense" for key, x in given.items()}
             kinds |= {key: "none" for key, x in given.items() if x is None}
-            self._last = kinds, not is_traced([iteration, *given.values()])  # An empty share's step is only traced.
-        kinds, is_eager = self._last
+            # An empty share's step is only traced.
+            self._last_step = kinds, not is_traced([iteration, *given.values()])
+        kinds, is_eager = self._last_step
         is_used = np.array([gradient is not None for gradient in given.values()], np.int64)
         dense, results = {}, dict.fromkeys(given)
         for key, gradient in given.items():
             if kinds[key] != "sparse" and (gradient is not None or is_eager):
-                dense[key] = _widened(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
+                dense[key] = _widen(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
 
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
-            self._has_started, self._last = True, (kinds, is_eager)  # The step that was traced last may be another.
+            # The step that was traced last may be another.
+            self._has_started, self._last_step = True, (kinds, is_eager)
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
             gradients, means = dict(zip(dense, inputs[4:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
             with self.replicas.explaining(f"in step {step}"):
@@ -276,8 +293,8 @@ class Wrapper:
             if self._weight != 1:
                 gradients = {key: np.asarray(x * x.dtype.type(self._weight)) for key, x in gradients.items()}
             steps = inner.gradient_accumulation_steps or 1
-            may_skip = inner is not optimizer and (bool(mean.how) or steps > 1 or mean.resets)
-            if self._overflows(step, sums, is_used if is_eager else None, gradients if may_skip else None):
+            may_skip = inner is not optimizer and (bool(mean.compression) or steps > 1 or mean.resets)
+            if self._exchange_checks(step, sums, is_used if is_eager else None, gradients if may_skip else None):
                 for each in means.values():  # The step is skipped, and nothing of it may stay in the residuals.
                     each[...] = np.nan
             else:
@@ -286,7 +303,7 @@ class Wrapper:
             outputs[0][...] = mean.resets
 
         def checksums() -> Any:
-            return ops.stack([_summary(x) for x in weights])
+            return ops.stack([_fingerprint(x) for x in weights])
 
         sums = cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros((len(weights), 3), "int32"))
         specs = [((), "int32"), *map(spec_of, dense.values())]
@@ -298,8 +315,8 @@ class Wrapper:
         averaged = [each if used else None for each, used in zip(results.values(), is_used, strict=True)]
         return averaged, resets > 0 if mean.auto or mean.always_resets else None
 
-    def _overflows(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
-        """Exchanges what is due: the replica check, `is_used` in place, and whether `gradients` overflow anywhere."""
+    def _exchange_checks(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
+        """Returns whether `gradients` overflow on any rank. The same allreduce checks replicas and merges `is_used`."""
         is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checks
         is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.
         if not is_due and is_used is None and gradients is None:
@@ -313,20 +330,23 @@ class Wrapper:
             is_used[:] = message[len(extremes) + 1 :]
         if not all_equal(message[: len(extremes)]):
             with self.replicas.explaining(f"in step {step}"):
-                every = np.stack(self._comm.allgather_object(np.array(sums)))
-            self._check_rounding(every)
+                gathered = np.stack(self._comm.allgather_object(np.array(sums)))
+            self._check_rounding(gathered)
         return bool(message[len(extremes)])
 
-    def _check_rounding(self, every: np.ndarray) -> None:
-        """Raises MismatchError unless the ranks' summaries differ by rounding, which the epoch's end then repairs."""
-        names = list(map(name_of, self.trained)) or [f"variable {i}" for i in range(every.shape[1])]
-        is_short = any("16" in spec_of(variable)[1] for variable in self.trained)
-        values = every[..., 1:].view(np.float32)
+    def _check_rounding(self, gathered: np.ndarray) -> None:
+        """Raises MismatchError if the ranks' fingerprints differ by more than rounding.
+
+        The epoch's end repairs differences from rounding.
+        """
+        names = list(map(name_of, self.trained)) or [f"variable {i}" for i in range(gathered.shape[1])]
+        is_16_bit = any("16" in spec_of(variable)[1] for variable in self.trained)
+        values = gathered[..., 1:].view(np.float32)
         # Processors also add in different orders, which the relative part allows for.
-        limits = rounding_of(2**-7 if is_short else 0) * np.nan_to_num(values[0, :, 1:])
+        limits = rounding_of(2**-7 if is_16_bit else 0) * np.nan_to_num(values[0, :, 1:])
         is_close = np.isclose(values, values[0], 1e-5, limits, equal_nan=True).all(axis=(0, 2))
-        if parted := np.flatnonzero(~is_close & (every[..., 0] != every[0, :, 0]).any(axis=0)).tolist():
-            raise divergence(WHO, self._comm, [names[i] for i in parted], every[:, parted[0], 0].tolist())
+        if diverged := np.flatnonzero(~is_close & (gathered[..., 0] != gathered[0, :, 0]).any(axis=0)).tolist():
+            raise divergence(CALLER, self._comm, [names[i] for i in diverged], gathered[:, diverged[0], 0].tolist())
         self.replicas.is_rounded = True
 
     def _average_slices(self, gradient: Any, shape: Sequence[int]) -> Any:
@@ -334,7 +354,7 @@ class Wrapper:
             with self.replicas.explaining("averaging a sparse gradient"):
                 return self._mean.average_rows(indices, rows * rows.dtype.type(self._weight), shape[0])
 
-        tf, inputs = _tf(), [ops.cast(gradient.indices, "int64"), _widened(gradient.values)]
+        tf, inputs = _tf(), [ops.cast(gradient.indices, "int64"), _widen(gradient.values)]
         indices, rows = tf.numpy_function(on_host, inputs, [x.dtype for x in inputs])
         rows = tf.cast(tf.ensure_shape(rows, (None, *shape[1:])), gradient.dtype)
         indices = tf.cast(tf.ensure_shape(indices, (None,)), gradient.indices.dtype)
@@ -360,17 +380,17 @@ def steps_of(optimizer: Any) -> int:
     return int(ops.convert_to_numpy(optimizer.iterations))
 
 
-def _summary(x: Any) -> Any:
-    """The bits of its checksum, and of its sum and its norm, which tell rounding from another value."""
+def _fingerprint(x: Any) -> Any:
+    """Returns a tensor's checksum, sum and norm as int32 bits. The last two tell rounding from real divergence."""
     x = ops.cast(ops.convert_to_tensor(x), "float32")
     return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32"), bits_of(ops.sum(x)), bits_of(ops.sqrt(ops.sum(x * x)))])
 
 
-def _identity(variable: Any) -> int:
-    """Keras takes a variable of its own and TensorFlow's within it for the same."""
+def _variable_id(variable: Any) -> int:
+    """Returns an id that a Keras variable shares with the TensorFlow variable inside it. Keras treats both as one."""
     return id(variable.value if BACKEND == "tensorflow" and isinstance(variable, keras.Variable) else variable)
 
 
-def _widened(x: Any) -> Any:
-    """NumPy cannot exchange bfloat16 with the frameworks."""
+def _widen(x: Any) -> Any:
+    """Casts to float32, unless the tensor is float64, since NumPy cannot exchange bfloat16 with the frameworks."""
     return ops.convert_to_tensor(x) if spec_of(x)[1] == "float64" else ops.cast(ops.convert_to_tensor(x), "float32")

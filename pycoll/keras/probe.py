@@ -1,4 +1,4 @@
-"""What `pycoll doctor` runs: the calls by which a compiled step of this Keras reaches pycoll."""
+"""Tests for `pycoll doctor` that a compiled step of the installed Keras can call pycoll."""
 
 import sys
 
@@ -10,7 +10,7 @@ from .optimizer import check_release
 
 
 def check() -> str:
-    """Says what was tried. Raises if it failed."""
+    """Calls NumPy from a compiled step, and returns a sentence on what worked. Raises if that fails."""
     check_release()
 
     def double(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:

@@ -1,4 +1,7 @@
-"""What the ranks do between steps: start from the same state, and return to it. All of it is collective."""
+"""Keeps the ranks' models equal between steps: at the start of training and after each epoch.
+
+All of it is collective.
+"""
 
 import math
 import zlib
@@ -13,7 +16,7 @@ from ..comm import Communicator
 from ..errors import Error, MismatchError
 from ..runtime.messages.agreement import agreement
 from . import checkpoint
-from .gradients import WHO, GradientMean
+from .gradients import CALLER, GradientMean
 from .held import warn
 from .host_call import spec_of
 from .join import Join
@@ -26,22 +29,28 @@ def name_of(variable: Any) -> str:
 
 
 class Replicas:
-    """Owns the optimizer's communicator, which is a duplicate, since JAX runs a step beside the program's own calls."""
+    """Synchronizes the ranks' copies of the model and the optimizer state.
+
+    It owns a duplicate of the communicator, since JAX runs a step concurrently with the program's own calls.
+    """
 
     def __init__(self, comm: Communicator, mean: GradientMean) -> None:
         self.comm, self.mean = comm.dup(), mean
         mean.connect(self.comm)
-        self.join, self._evaluating = Join(self.comm), comm.dup()
+        self.join, self._evaluation_comm = Join(self.comm), comm.dup()
         self.is_inside = False  # The optimizer is calling itself, or the one that it holds.
         self.is_rounded = False  # The replica check has found that the ranks' weights differ by rounding.
         self.error: Error | None = None
         self._has_own_state = False
         self._sizes: list[int] = []  # of the trained variables, once they are known
-        self._waiting: checkpoint.State | None = None  # It was loaded before that.
+        self._pending_state: checkpoint.State | None = None  # This was loaded before the sizes were known.
 
     @contextmanager
     def explaining(self, what: str) -> Iterator[None]:
-        """Explains the errors of collectives. After one, later calls could pair the wrong steps, so they raise it."""
+        """Adds `what` this rank was doing to errors of collectives in the block.
+
+        After an error, later collectives could pair the wrong steps, so later blocks raise it again.
+        """
         if self.error:
             raise self.error
         try:
@@ -49,53 +58,55 @@ class Replicas:
         except Error as error:
             hint = ", but another rank was not; without SyncCallback, all need the same number of batches"
             hint *= isinstance(error, MismatchError)
-            error.args = (f"{WHO}: rank {self.comm.rank} was {what}{hint}: {error}",)
+            error.args = (f"{CALLER}: rank {self.comm.rank} was {what}{hint}: {error}",)
             self.error = error
             self.comm.close()
             self.mean.reset.close()
             raise
 
     def all_evaluate(self) -> bool:
-        """Whether all ranks begin an evaluation. Programs also evaluate on one rank, even after the others' exit.
+        """Returns whether all ranks begin an evaluation.
+
+        Programs also evaluate on one rank, even after the others' exit.
 
         A timeout ends a communicator, so the ranks ask on a second one.
         """
         seconds = min(_EVALUATION_TIMEOUT, self.comm.timeout / 4)
         try:
             for _ in range(2):  # Only the second one fails on a rank that comes just after the others' timeout.
-                self._evaluating.barrier(timeout=seconds)
+                self._evaluation_comm.barrier(timeout=seconds)
         except Error as error:
-            self._evaluating.close()
+            self._evaluation_comm.close()
             warn(f"not all ranks called evaluate(), so from now on it gives a rank's own metrics: {error}")
             return False
         return True
 
     def save(self) -> checkpoint.State:
-        return self._waiting or checkpoint.state_of(self.mean, self.comm) | {"sizes": self._sizes}
+        return self._pending_state or checkpoint.state_of(self.mean, self.comm) | {"sizes": self._sizes}
 
     def load(self, state: checkpoint.State) -> None:
         self._has_own_state = checkpoint.load(self.mean, self.comm, state, self._sizes)
-        self._waiting = None if self._sizes else state
+        self._pending_state = None if self._sizes else state
 
     def set_sizes(self, trained: Sequence[Any]) -> None:
-        """Residuals are saved by position, so they fit only the same trained variables."""
+        """Records the trained variables' sizes, and loads any pending state. Residuals fit only the same variables."""
         self._sizes = [math.prod(variable.shape) for variable in trained]
-        if self._waiting:
-            self.load(self._waiting)
+        if self._pending_state:
+            self.load(self._pending_state)
 
     def start(self, variables: Sequence[Any]) -> None:
         """Gives all ranks rank 0's values, unless they resume error reset, in which each has its own."""
         comm, mean = self.comm, self.mean
         own = mean.store.step, mean.reset.step, self._has_own_state and bool(mean.reset.shared)
         with self.explaining("starting to train"):
-            every = comm.allgather_object(own)
-        with agreement(comm, WHO) as facts:
+            gathered = comm.allgather_object(own)
+        with agreement(comm, CALLER) as facts:
             facts.update({f"variable {i}": str(spec_of(variable)) for i, variable in enumerate(variables)})
         with self.explaining("starting to train"):
-            if len({each[:2] for each in every}) > 1:
+            if len({each[:2] for each in gathered}) > 1:
                 state = comm.broadcast_object(self.save() if comm.rank == 0 else None)
                 self.load(state)
-            elif all(each[2] for each in every):
+            elif all(each[2] for each in gathered):
                 return
             mean.reset.restart([])
             self.equalize(variables, root=0)
@@ -103,10 +114,10 @@ class Replicas:
             mean.auto.restart()
 
     def synchronize(self, trained: Sequence[Any], others: Sequence[Any], state: Sequence[Any], idle_steps: int) -> None:
-        """Averages the statistics among `others`, and what the ranks have not sent to each other.
+        """Averages the statistics among `others`, and whatever the ranks have not yet sent to each other.
 
-        state: the optimizer's. idle_steps: that this rank took without a batch. They are not compiled, and may round
-        differently.
+        state: the optimizer's variables. idle_steps: the steps that this rank took without a batch, which are not
+        compiled and may round differently.
         """
         mean = self.mean
         for variable in trained[:1]:  # JAX may still be running the last step.
@@ -125,13 +136,16 @@ class Replicas:
         self._has_own_state = self.is_rounded = False
 
     def equalize(self, variables: Sequence[Any], *, root: int | None) -> None:
-        """Gives them the root's values, or without one their means. Only those that differ are sent."""
+        """Sets the variables to the root's values, or without a root to their means.
+
+        Only those that differ are sent.
+        """
         sums = np.array(
-            [zlib.crc32(_values(variable).reshape(-1).view(np.uint8).data) for variable in variables], np.int64
+            [zlib.crc32(_to_numpy(variable).reshape(-1).view(np.uint8).data) for variable in variables], np.int64
         )
-        every = self.comm.allgather(sums).reshape(self.comm.size, -1) if len(sums) else sums[None]
-        for i in np.flatnonzero((every != every[0]).any(axis=0)).tolist():
-            values = _values(variables[i])
+        gathered = self.comm.allgather(sums).reshape(self.comm.size, -1) if len(sums) else sums[None]
+        for i in np.flatnonzero((gathered != gathered[0]).any(axis=0)).tolist():
+            values = _to_numpy(variables[i])
             if root is None and keras.backend.is_float_dtype(variables[i].dtype):
                 self.comm.allreduce(values, "avg")
             else:
@@ -139,5 +153,5 @@ class Replicas:
             variables[i].assign(values)
 
 
-def _values(variable: Any) -> np.ndarray:
+def _to_numpy(variable: Any) -> np.ndarray:
     return np.array(keras.ops.convert_to_numpy(variable), order="C")

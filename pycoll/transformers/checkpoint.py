@@ -1,4 +1,4 @@
-"""The optimizer in a Trainer's checkpoint.
+"""Saves and loads the optimizer in a Trainer's checkpoint.
 
 optimizer.pt and scheduler.pt are as Trainer writes them, so that it can resume without pycoll. Beside them each rank
 writes pycoll-RANK-of-RANKS.pt: its residuals or its shard, or with a local-step optimizer all its state and parameters.
@@ -24,31 +24,34 @@ from ..training.state.state_dicts import VERSION, Entries
 from .replica import Replica
 
 _RESUME = "resume_from_checkpoint"
-_PLAIN = ("state", "param_groups")  # what torch's optimizers save
+_TORCH_KEYS = ("state", "param_groups")  # what torch's optimizers save
 
 
 def save(folder: Path, replica: Replica, scheduler: Any) -> None:
-    """Returns when all ranks have written, since Trainer deletes older checkpoints next. Collective."""
+    """Saves the optimizer and scheduler, and waits for all ranks, since Trainer deletes older checkpoints next.
+
+    Collective.
+    """
     comm, optimizer = replica.comm, replica.optimizer
     own = {"version": VERSION, "kind": type(optimizer).__name__, **replica.state_dict()}
     own["evaluation"] = replica.evaluations.last
     whole = optimizer.full_state_dict() if isinstance(optimizer, ShardedOptimizer) else own["optimizer"]
-    if isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer):  # All ranks have the same rest.
-        own["optimizer"] = {key: value for key, value in own["optimizer"].items() if key not in _PLAIN}
+    if isinstance(optimizer, DistributedOptimizer) and not has_own_state(optimizer):  # The rest is equal on all ranks.
+        own["optimizer"] = {key: value for key, value in own["optimizer"].items() if key not in _TORCH_KEYS}
     with agreement(comm, "saving a checkpoint"):
         folder.mkdir(parents=True, exist_ok=True)
-        torch.save(own, _path(folder, comm.rank, comm.size))
+        torch.save(own, _rank_path(folder, comm.rank, comm.size))
         if replica.args.should_save:
             if whole is not None:
-                torch.save({key: whole[key] for key in _PLAIN}, folder / OPTIMIZER_NAME)
+                torch.save({key: whole[key] for key in _TORCH_KEYS}, folder / OPTIMIZER_NAME)
             torch.save(scheduler.state_dict(), folder / SCHEDULER_NAME)
-            for path, ranks in _files(folder).items():
+            for path, ranks in _rank_files(folder).items():
                 if ranks != comm.size:  # of an earlier run in the same folder
                     path.unlink(missing_ok=True)
 
 
 def load(folder: Path, replica: Replica, scheduler: Any) -> None:
-    """Loads what save() or a plain Trainer has written; raises on all ranks what one cannot load. Collective."""
+    """Loads what save() or a plain Trainer has written. If one rank fails, all raise. Collective."""
     optimizer = replica.optimizer
     with agreement(replica.comm, _RESUME) as facts:
         saved, is_whole = _read_ranks(folder, replica)
@@ -59,7 +62,7 @@ def load(folder: Path, replica: Replica, scheduler: Any) -> None:
             _load_plain(folder, replica, f"the state of a {kind}" if kind else "no state of pycoll's")
         elif are_whole or not isinstance(optimizer, ShardedOptimizer):
             _load_own(folder, replica, saved)
-        else:  # optimizer.pt has what the missing shards had, but for residuals.
+        else:  # optimizer.pt has all that the missing shards had, except residuals.
             optimizer.load_state_dict(_read(folder / OPTIMIZER_NAME, replica))
             if "pycoll" in saved[0].part("optimizer").state:
                 lack = f"lacks some ranks' files in {folder}, so the codecs' residuals start from zero"
@@ -89,21 +92,22 @@ def _load_plain(folder: Path, replica: Replica, found: str) -> None:
 
 
 def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
-    """This rank's file if as many ranks have saved, and otherwise all files; and whether none of those is missing.
+    """Returns the ranks' saved states that this rank needs, and whether none of them is missing.
 
-    The files of a lost host are left out. A rank whose own file is missing reads another rank's instead.
+    It needs its own file if the world size is unchanged, and otherwise all files. The files of a lost host are left
+    out. A rank whose own file is missing reads another rank's instead.
     """
-    comm, counts = replica.comm, set(_files(folder).values())
+    comm, counts = replica.comm, set(_rank_files(folder).values())
     if not counts:
         return [], True
     ranks = comm.size if comm.size in counts else max(counts)
     wanted = [comm.rank] if ranks == comm.size else range(ranks)
-    there = [rank for rank in range(ranks) if _path(folder, rank, ranks).exists()]
-    found = [rank for rank in wanted if rank in there]
+    existing = [rank for rank in range(ranks) if _rank_path(folder, rank, ranks).exists()]
+    found = [rank for rank in wanted if rank in existing]
     saved = []
-    for rank in found or there[:1] or wanted:
+    for rank in found or existing[:1] or wanted:
         # Of other ranks' files only residuals, or parts of shards, are needed.
-        state = _read(_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
+        state = _read(_rank_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
         saved.append(Entries(_RESUME, lift_trainer(state), comm.rank).versioned())
     if isinstance(replica.optimizer, LocalOptimizer) and len(found) < len(wanted):
         lack = f"lacks some ranks' files in {folder}, so their steps since the last synchronization are lost"
@@ -111,12 +115,12 @@ def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
     return saved, len(found) == len(wanted)
 
 
-def _path(folder: Path, rank: int, ranks: int) -> Path:
+def _rank_path(folder: Path, rank: int, ranks: int) -> Path:
     return folder / f"pycoll-{rank}-of-{ranks}.pt"
 
 
-def _files(folder: Path) -> dict[Path, int]:
-    """The ranks' files, each with the number of ranks that saved."""
+def _rank_files(folder: Path) -> dict[Path, int]:
+    """Maps each rank's file in the folder to the world size that saved it."""
     matches = {path: re.fullmatch(r"pycoll-\d+-of-([1-9]\d*)\.pt", path.name) for path in folder.iterdir()}
     return {path: int(match[1]) for path, match in matches.items() if match}
 

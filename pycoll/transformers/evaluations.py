@@ -1,4 +1,4 @@
-"""Evaluations within one round see the same model, which early stopping and schedulers would take for a plateau."""
+"""Detects evaluations between which the model is unchanged. Early stopping and schedulers would see a plateau."""
 
 import warnings
 from typing import Any

@@ -17,7 +17,7 @@ from ..errors import InvalidArgument, MismatchError
 from ..runtime.messages.agreement import agreement
 
 _RESUME = "resume_from_checkpoint"
-_PIECE = 16 << 20  # bytes of a broadcast
+_CHUNK_BYTES = 16 << 20  # per broadcast
 
 Checkpoint = str | os.PathLike[str] | bool | None
 
@@ -28,7 +28,7 @@ def fetched(comm: Communicator, checkpoint: Checkpoint, output_dir: str) -> Iter
 
     checkpoint: a folder, True for the last complete one in `output_dir`, or None.
     """
-    if (own := _folder_of(comm, checkpoint, Path(output_dir))) is None:
+    if (own := _local_folder(comm, checkpoint, Path(output_dir))) is None:
         yield None
         return
     lacks = comm.allgather_object(not _is_complete(own))
@@ -53,19 +53,22 @@ def fetched(comm: Communicator, checkpoint: Checkpoint, output_dir: str) -> Iter
         yield str(copies[receiver] if receiver is not None and lacks[comm.rank] else own)
 
 
-def _folder_of(comm: Communicator, checkpoint: Checkpoint, output_dir: Path) -> Path | None:
-    """Where this rank would have rank 0's checkpoint. Its disk may have led the script to another, or to none."""
+def _local_folder(comm: Communicator, checkpoint: Checkpoint, output_dir: Path) -> Path | None:
+    """Returns this rank's path for rank 0's checkpoint.
+
+    From its own disk, the script may have chosen another or none.
+    """
     given = Path(checkpoint) if checkpoint and checkpoint is not True else None
     with agreement(comm, _RESUME):
         if comm.rank == 0 and checkpoint is True:
-            given = _last_in(output_dir)
+            given = _last_checkpoint(output_dir)
         elif comm.rank == 0 and given and not _is_complete(given):
             raise InvalidArgument(
                 f"{_RESUME}: rank 0 has no {given / TRAINER_STATE_NAME}; pass True for the last complete checkpoint"
             )
     names = comm.allgather_object(given.name if given else "a checkpoint" if checkpoint else None)
     if (name := names[0]) is None:
-        if rank := next((rank for rank, its in enumerate(names) if its is not None), 0):
+        if rank := next((rank for rank, rank_name in enumerate(names) if rank_name is not None), 0):
             raise MismatchError(
                 f"{_RESUME}: rank {rank} got {names[rank]}, and rank 0 none; copy it to rank 0's disk, or remove it"
             )
@@ -73,7 +76,7 @@ def _folder_of(comm: Communicator, checkpoint: Checkpoint, output_dir: Path) -> 
     return given if given and given.name == name else (given.parent if given else output_dir) / name
 
 
-def _last_in(output_dir: Path) -> Path:
+def _last_checkpoint(output_dir: Path) -> Path:
     named = [path for path in output_dir.glob("checkpoint-*") if re.fullmatch(r"checkpoint-\d+", path.name)]
     if not (complete := list(filter(_is_complete, named))):
         raise InvalidArgument(f"{_RESUME}: rank 0 has no checkpoint in {output_dir}")
@@ -81,18 +84,21 @@ def _last_in(output_dir: Path) -> Path:
 
 
 def _is_complete(folder: Path) -> bool:
-    """Trainer writes its state last, and does not get that far if a host is lost meanwhile."""
+    """Returns whether the checkpoint has Trainer's state file.
+
+    Trainer writes it last, and does not get that far if a host is lost meanwhile.
+    """
     return (folder / TRAINER_STATE_NAME).is_file()
 
 
 def _broadcast_files(comm: Communicator, source: Path, target: Path | None) -> None:
-    """Copies all below rank 0's `source` to `target`, on the ranks that have one. Collective."""
+    """Copies all files below rank 0's `source` to `target`, on the ranks that have a target. Collective."""
     with agreement(comm, _RESUME):
         paths = source.rglob("*") if comm.rank == 0 else ()
         sizes = {path.relative_to(source): path.stat().st_size for path in paths if path.is_file()}
     for name, size in comm.broadcast_object(sizes).items():
-        for begin in range(0, max(size, 1), _PIECE):
-            piece = np.empty(min(_PIECE, size - begin), np.uint8)
+        for begin in range(0, max(size, 1), _CHUNK_BYTES):
+            piece = np.empty(min(_CHUNK_BYTES, size - begin), np.uint8)
             with agreement(comm, _RESUME):
                 if comm.rank == 0:
                     piece[:] = np.fromfile(source / name, np.uint8, len(piece), offset=begin)

@@ -23,23 +23,26 @@ from .evaluations import Evaluations
 
 
 class Replica:
-    """args: the Trainer's. make: wraps an optimizer, given named parameters and a communicator."""
+    """One rank's model and optimizer under a Trainer.
+
+    args: the TrainingArguments. make: wraps an optimizer, given named parameters and a communicator.
+    """
 
     optimizer: DataParallelOptimizer | LocalOptimizer  # from wrap() on
 
     def __init__(self, args: Any, make: Callable[..., OptimizerWrapper]) -> None:
-        self.args, self._make = args, make
-        self._made: OptimizerWrapper | None = None
+        self.args, self._make_wrapper = args, make
+        self._wrapper: OptimizerWrapper | None = None
         self._model: torch.nn.Module | None = None  # while it is trained
-        self._diverges = False  # this rank's parameters may differ from the others'
-        self._before_end: dict[str, Any] | None = None
+        self._may_diverge = False  # this rank's parameters may differ from the others'
+        self._state_before_last_sync: dict[str, Any] | None = None
         self.evaluations = Evaluations()
-        # Of a schedule-free optimizer, from meet() until the next step.
+        # These are a schedule-free optimizer's mean parameters, from prepare_common_model() until the next step.
         self.evaluated_parameters: dict[str, torch.Tensor] | None = None
 
     @functools.cached_property
     def comm(self) -> Communicator:
-        """Of the Trainer's ranks. The first use is collective."""
+        """The communicator of the Trainer's ranks. The first use is collective."""
         if self.args.world_size > 1:
             store = dist.PrefixStore("pycoll.trainer", c10d._get_default_store())
             ranks = dist.get_rank(), dist.get_world_size()
@@ -53,17 +56,17 @@ class Replica:
         return comm
 
     def wrap(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> OptimizerWrapper:
-        """Begins a train() with the Trainer's optimizer, which may be that of the last one. Collective."""
+        """Wraps the Trainer's optimizer at the start of train(). It may be that of the previous train(). Collective."""
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
-        if optimizer is self._made and isinstance(optimizer, LocalOptimizer):
+        if optimizer is self._wrapper and isinstance(optimizer, LocalOptimizer):
             optimizer = optimizer.optimizer  # Its global parameters know nothing of a model that was loaded since.
         comm = self.comm
         _set_mode(optimizer, "train")
         if not isinstance(optimizer, OptimizerWrapper):
-            if self._made is not None:
-                self._made.close()
-            optimizer = self._made = self._make(optimizer, model.named_parameters(), comm)
+            if self._wrapper is not None:
+                self._wrapper.close()
+            optimizer = self._wrapper = self._make_wrapper(optimizer, model.named_parameters(), comm)
         if not isinstance(optimizer, (DataParallelOptimizer, LocalOptimizer)):
             raise InvalidArgument(
                 f"distribute: rank {comm.rank} got an optimizer of type {type(optimizer).__name__}, wanted a "
@@ -71,33 +74,38 @@ class Replica:
             )
         self.optimizer, self._model = optimizer, model
         self.evaluations = Evaluations()
-        self._diverges = isinstance(optimizer, LocalOptimizer)
-        if self._diverges:
+        self._may_diverge = isinstance(optimizer, LocalOptimizer)
+        if self._may_diverge:
             self.args.average_tokens_across_devices = False  # Ranks would wait for each other in every step.
         self._broadcast_buffers()
         return optimizer
 
     def order_launches(self) -> None:
-        """Precedes a collective of the Trainer's own. pycoll's launch order does not cover other libraries, so ranks
-        could otherwise launch NCCL's kernel and a delayed fragment's in opposite orders, and deadlock."""
-        on_gpus = self._diverges and self.args.world_size > 1 and self.args.device.type == "cuda"
+        """Waits for delayed fragments on GPUs before a collective of the Trainer's own.
+
+        pycoll's launch order does not cover other libraries, so ranks could otherwise launch NCCL's kernel and a
+        delayed fragment's in opposite orders, and deadlock.
+        """
+        on_gpus = self._may_diverge and self.args.world_size > 1 and self.args.device.type == "cuda"
         if on_gpus and "cuda:pycoll" not in dist.get_backend_config():
             assert isinstance(self.optimizer, LocalOptimizer)
             wait_for_fragments(self.optimizer)
 
-    def meet(self, progress: Any) -> None:
-        """Before an evaluation or a checkpoint. After the last step it ends the round, so that these are of the final
-        model. Collective. progress: the Trainer's state."""
+    def prepare_common_model(self, progress: Any) -> None:
+        """Prepares the ranks for an evaluation or a checkpoint. Collective.
+
+        After the last step it ends the round, so that both see the final model. progress: the Trainer's state.
+        """
         self.order_launches()
         self._broadcast_buffers()
-        if self._diverges and progress.global_step >= progress.max_steps:
+        if self._may_diverge and progress.global_step >= progress.max_steps:
             # A run that resumes with more steps goes on within the round, as one that had them from the start.
             if self.args.save_strategy != "no" and not self.args.save_only_model:
                 state = self.optimizer.state_dict()
                 state["pycoll"] = copy.deepcopy(state["pycoll"])  # The inner optimizer's part does not change.
-                self._before_end = {"optimizer": state, "parameters": copy.deepcopy(self._parameters())}
+                self._state_before_last_sync = {"optimizer": state, "parameters": copy.deepcopy(self._parameters())}
             self._end_round()
-        if self._diverges and has_modes(self.optimizer.optimizer) and self.evaluated_parameters is None:
+        if self._may_diverge and has_modes(self.optimizer.optimizer) and self.evaluated_parameters is None:
             with self.common_model():
                 self.evaluated_parameters = self._mean_parameters()
 
@@ -108,36 +116,41 @@ class Replica:
         self.leave_training()
 
     def leave_training(self) -> None:
-        """From now on the model is taken as it is."""
-        self._model, self._diverges, self._before_end = None, False, None
+        """Drops the training state, so that the model is used as it is from now on."""
+        self._model, self._may_diverge, self._state_before_last_sync = None, False, None
         self.evaluated_parameters = None
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
-        """Inside, the model has the parameters that ranks agreed on last. It neither communicates nor changes the
-        course of training."""
-        if not self._diverges:
+        """Gives the model, inside the block, the parameters of the last synchronization.
+
+        It neither communicates nor changes the course of training.
+        """
+        if not self._may_diverge:
             yield
             return
         assert isinstance(self.optimizer, LocalOptimizer)
-        self._diverges = False
+        self._may_diverge = False
         try:
             with self.optimizer.global_parameters(), _eval_mode(self.optimizer.optimizer):
                 if self.evaluated_parameters is not None:
                     self.load_parameters(self.evaluated_parameters)
                 yield
         finally:
-            self._diverges = True
+            self._may_diverge = True
 
     def state_dict(self) -> dict[str, Any]:
-        """The optimizer's state on this rank, and the trained parameters if they are its own. Not copies."""
-        if self._before_end is not None:
-            return self._before_end
+        """Returns this rank's optimizer state, and the trained parameters if they differ between ranks.
+
+        It copies nothing.
+        """
+        if self._state_before_last_sync is not None:
+            return self._state_before_last_sync
         parameters = self._parameters() if isinstance(self.optimizer, LocalOptimizer) else {}
         return {"optimizer": self.optimizer.state_dict(), "parameters": parameters}
 
     def load_parameters(self, saved: dict[str, torch.Tensor]) -> None:
-        """Overwrites the trained parameters. Raises InvalidArgument if they are others."""
+        """Overwrites the trained parameters. Raises InvalidArgument if their names or shapes differ."""
         own = self._parameters()
         for name in sorted(own.keys() | saved.keys()):
             wanted, got = (list(each[name].shape) if name in each else "none" for each in (own, saved))
@@ -154,22 +167,25 @@ class Replica:
         return {name: p.detach() for name, p in self._model.named_parameters() if p.requires_grad}
 
     def _end_round(self) -> None:
-        if self._diverges:
+        if self._may_diverge:
             self.optimizer.synchronize()
-            self._diverges = False
+            self._may_diverge = False
             if has_modes(self.optimizer.optimizer):
                 _set_mode(self.optimizer.optimizer, "eval")
                 self.load_parameters(self._mean_parameters())
 
     def _mean_parameters(self) -> dict[str, torch.Tensor]:
-        """A schedule-free optimizer's eval() moves the parameters by its state, which is this rank's own."""
+        """Returns the ranks' mean parameters.
+
+        A schedule-free optimizer's eval() moves them by each rank's own state.
+        """
         means = {name: p.clone(memory_format=torch.contiguous_format) for name, p in self._parameters().items()}
         for dtype in dict.fromkeys(mean.dtype for mean in means.values()):
             self.comm.allreduce([mean for mean in means.values() if mean.dtype == dtype], op="avg")
         return means
 
     def _broadcast_buffers(self) -> None:
-        """Running statistics are rank 0's, as under DistributedDataParallel. Caches, which are not saved, stay."""
+        """Broadcasts rank 0's buffers, as DistributedDataParallel does. Caches, which are not saved, are left alone."""
         if self._model is not None and self.comm.size > 1:
             saved = self._model.state_dict(keep_vars=True)
             broadcast_model(self.comm, (buffer for name, buffer in self._model.named_buffers() if name in saved), 0)
@@ -182,7 +198,10 @@ def _set_mode(optimizer: Any, mode: str) -> None:
 
 @contextmanager
 def _eval_mode(optimizer: Any) -> Iterator[None]:
-    """Trainer would call train() only in the next step, and so on other parameters than eval() has changed."""
+    """Puts a schedule-free optimizer in eval mode inside the block.
+
+    Trainer would call train() only in the next step, and so on other parameters than eval() has changed.
+    """
     _set_mode(optimizer, "eval")
     try:
         yield

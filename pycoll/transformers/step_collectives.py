@@ -1,4 +1,4 @@
-"""Collectives that a Trainer runs in every step, which make ranks wait for each other between synchronizations."""
+"""Detects a Trainer's collectives in every step, which make ranks wait for each other between synchronizations."""
 
 import warnings
 from collections.abc import Iterator
@@ -12,11 +12,11 @@ from accelerate.utils import recursively_apply
 
 from ..base.logger import level_of_program
 
-_STEPS = 3  # in a row before a warning, since the first step of an epoch may broadcast a random state
+_WARN_AFTER_STEPS = 3  # consecutive steps, since the first step of an epoch may broadcast a random state
 
 
 def known_causes(trainer: Any) -> list[str]:
-    """The settings that make this Trainer communicate in every step, each with its remedy."""
+    """Returns the settings that make this Trainer communicate in every step, each with its remedy."""
     causes = []
     if isinstance(trainer.callback_handler.train_dataloader, DataLoaderDispatcher):
         causes.append(
@@ -32,17 +32,17 @@ class StepCollectives:
     """Counts the default process group's collectives outside logging, evaluation and saving, and warns once."""
 
     def __init__(self) -> None:
-        self._before, self._steps = _count(), 0
+        self._count_before_step, self._steps = _collective_count(), 0
 
     def begin_step(self) -> None:
-        self._before = _count()
+        self._count_before_step = _collective_count()
 
     def end_step(self, trainer: Any) -> None:
-        if self._steps == _STEPS:
+        if self._steps == _WARN_AFTER_STEPS:
             return
         causes = known_causes(trainer)
-        self._steps = self._steps + 1 if causes or _count() > self._before else 0
-        if self._steps == _STEPS:
+        self._steps = self._steps + 1 if causes or _collective_count() > self._count_before_step else 0
+        if self._steps == _WARN_AFTER_STEPS:
             other = (
                 "the Trainer, a callback or the model runs collectives: if they come from gather_for_metrics, as in "
                 "TRL's SFTTrainer, pass local_metrics=True to distribute"
@@ -57,7 +57,10 @@ class StepCollectives:
 
 @contextmanager
 def metrics_of_this_rank(accelerator: Any) -> Iterator[None]:
-    """Inside, gather_for_metrics repeats this rank's values for every rank, so that shapes and magnitudes are kept."""
+    """Makes gather_for_metrics repeat this rank's values for every rank inside the block.
+
+    This avoids communication, and keeps shapes and magnitudes.
+    """
     ranks, gather = accelerator.num_processes, accelerator.gather_for_metrics
 
     def repeat_tensor(tensor: torch.Tensor) -> torch.Tensor:
@@ -78,7 +81,7 @@ def metrics_of_this_rank(accelerator: Any) -> Iterator[None]:
         accelerator.gather_for_metrics = gather
 
 
-def _count() -> int:
+def _collective_count() -> int:
     world: Any = dist.group.WORLD
     try:
         return world._get_sequence_number_for_group()

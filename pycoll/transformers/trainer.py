@@ -67,7 +67,7 @@ def distribute[AnyTrainer](
 
     def wrap_optimizer(given: Any, device_placement: bool | None = None) -> Any:
         wrapper = replica.wrap(given, this.model)
-        # Placing would save and load the state, which is where the parameters are already.
+        # Device placement would save and load the state, which is on the parameters' device already.
         return prepare_optimizer(wrapper, device_placement=False)
 
     def clip_grad_norm_(parameters: Any, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
@@ -113,7 +113,10 @@ def _check(trainer: Any, optimizer: object, options: dict[str, Any]) -> None:
 
 
 class _Overrides(transformers.Trainer):
-    """Comes before the Trainer's own class, so the methods of a subclass run inside these."""
+    """The Trainer methods that pycoll overrides.
+
+    It precedes the Trainer's class, so a subclass's methods run inside.
+    """
 
     _pycoll: Replica
     _pycoll_local_metrics: bool
@@ -139,12 +142,12 @@ class _Overrides(transformers.Trainer):
             return super().training_step(*args, **kwargs)
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        self._pycoll.meet(self.state)
+        self._pycoll.prepare_common_model(self.state)
         with self._pycoll.common_model():
             return super().evaluate(*args, **kwargs)
 
     def predict(self, *args: Any, **kwargs: Any) -> Any:
-        self._pycoll.meet(self.state)
+        self._pycoll.prepare_common_model(self.state)
         with self._pycoll.common_model():
             return super().predict(*args, **kwargs)
 
@@ -172,7 +175,7 @@ class _Overrides(transformers.Trainer):
         return result
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> Any:
-        self._pycoll.meet(self.state)
+        self._pycoll.prepare_common_model(self.state)
         return super()._save_checkpoint(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
