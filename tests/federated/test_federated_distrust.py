@@ -174,7 +174,7 @@ def test_calls_are_limited_in_rate_and_length(keys, tmp_path, monkeypatch):
         with call() as connection, pytest.raises(ConnectionError):
             connection.receive(DEADLINE)  # It says nothing, and may not keep a descriptor of the server.
 
-    monkeypatch.setattr(control, "PATIENCE", 3)
+    monkeypatch.setattr(control, "PEER_TIMEOUT", 3)
     with Deployment(keys, tmp_path) as site:
         site.serve()
         site.fork("a", body)

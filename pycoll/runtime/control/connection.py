@@ -26,15 +26,15 @@ from .sockets import is_near
 
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 2
-_ENCRYPTS = 0x100  # in a greeting's version: the caller will call again in TLS if the callee wants that
+_ENCRYPTS = 0x100  # This flag in a greeting's version says that the caller will reconnect in TLS if asked.
 _NONCE, _MAC = 16, 32  # bytes
-_HEAD = struct.Struct("!I32s")
+_HEADER = struct.Struct("!I32s")
 _CALLER, _CALLEE = b"caller", b"callee"
-_PREFIX = _MAGIC + b"->"  # in place of a greeting's version; the name of an inner listener follows
-HEAD_BYTES = 16  # of a prefix, and of a greeting up to its size
+_PREFIX = _MAGIC + b"->"  # It starts a prefix, in which the name of an inner listener follows.
+HEAD_BYTES = 16  # the length of a prefix, and of a greeting up to and including its size field
 RENDEZVOUS_PREFIX = _PREFIX.ljust(HEAD_BYTES)  # A shared port cannot see in TLS that a caller is a rank.
 _TLS = b"\x16\x03"  # begins a ClientHello
-#: What a secure callee answers to a greeting, and one in clear to TLS.
+#: A secure callee's answer to a plaintext greeting, and a plaintext callee's answer to TLS.
 IS_SECURE, _IS_CLEAR = b"\xff" * (_NONCE + _MAC), b"pycoll in clear"
 
 
@@ -43,11 +43,14 @@ class Refused(ConnectionError):
 
 
 class Denied(Refused):
-    """A secure end does not accept the other, and another attempt would end alike."""
+    """A secure end has rejected the other, and a retry would fail in the same way."""
 
 
 class NeedsTls(Denied):
-    """Of a connection without TLS. An end whose key encrypts goes on with a TlsConnection. head: read already."""
+    """The other end of a plaintext connection requires TLS.
+
+    An end whose key encrypts continues with a TlsConnection. head: the bytes that have been read already.
+    """
 
     def __init__(self, head: bytes = b"") -> None:
         super().__init__("it encrypts, and this process does not; PYCOLL_SECURE must be the same on all ranks")
@@ -55,7 +58,10 @@ class NeedsTls(Denied):
 
 
 def prefix_of(inner: str) -> bytes:
-    """What a caller of a shared port sends first. Raises ValueError for what is no name of an inner listener."""
+    """Returns the bytes by which a caller of a shared port selects an inner listener.
+
+    Raises ValueError if the name is not valid.
+    """
     if inner and not (inner.isascii() and inner.isalnum() and len(_PREFIX) + len(inner) <= HEAD_BYTES):
         raise ValueError(f"{inner!r} is not a valid listener name, wanted up to 8 letters and digits")
     return (_PREFIX + inner.encode()).ljust(HEAD_BYTES) if inner else b""
@@ -74,24 +80,27 @@ def inner_named(prefix: bytearray) -> str:
 
 
 def is_rank(head: bytes | bytearray) -> bool:
-    """By a caller's first bytes. Ranks at a rendezvous say how many they are, and other callers do not."""
+    """Whether a caller's first bytes are those of a rank at a rendezvous. Only such callers send a world size."""
     if is_prefix(head) or not head.startswith(_MAGIC):
         return head == RENDEZVOUS_PREFIX
     return _GREETING.unpack(head.ljust(_GREETING.size))[3] > 0
 
 
 def will_encrypt(head: bytes) -> bool:
-    """By the first bytes of a greeting."""
+    """Whether a greeting's first bytes say that the caller will reconnect in TLS if asked."""
     return _GREETING.unpack(head.ljust(_GREETING.size))[:2] == (_MAGIC, _VERSION | _ENCRYPTS)
 
 
 def may_begin(head: bytes | bytearray) -> bool:
-    """Whether a greeting, a prefix or TLS begins so."""
+    """Whether these bytes can be the start of a greeting, a prefix or a TLS handshake."""
     return any(begin.startswith(head[: len(begin)]) for begin in (_MAGIC, _TLS))
 
 
 def may_greet(connected: socket.socket) -> bool:
-    """False if the caller's first bytes show that it sends no greeting. It does not wait. Raises OSError."""
+    """Peeks at a caller's first bytes, and returns False if they rule out a greeting.
+
+    It does not block. Raises OSError.
+    """
     try:
         return may_begin(connected.recv(len(_MAGIC), socket.MSG_PEEK | socket.MSG_DONTWAIT))
     except BlockingIOError:
@@ -99,22 +108,23 @@ def may_greet(connected: socket.socket) -> bool:
 
 
 class Connection:
-    """Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
+    """An authenticated, unencrypted message connection.
 
+    Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
     One thread may send while another one reads or closes. head: what has been read from the socket already.
     """
 
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         self.socket, self.key, self.opened = connected, key, time.monotonic()
-        self.rank, self.size = -1, 0  # what the caller says of itself
-        self.most_bytes = requests.MOST_BYTES  # of a message that comes
-        self.service = ""  # at the callee
+        self.rank, self.size = -1, 0  # as claimed by the caller
+        self.most_bytes = requests.MOST_BYTES  # the size limit of an incoming message
+        self.service = ""  # It is set only at the callee.
         self.claims_rank = False  # at the callee: the caller's first bytes are those of a rank at a rendezvous
-        self._own, self._other = _CALLEE, _CALLER
+        self._own_role, self._peer_role = _CALLEE, _CALLER
         self._secret = key.secret  # A job may draw its key while its ranks are connected.
-        self._session, self._sent, self._got = b"", 0, 0
+        self._session, self._sent, self._received = b"", 0, 0
         self._buffer = bytearray(head)
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         if connected.family != socket.AF_UNIX:
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -124,27 +134,30 @@ class Connection:
 
     @property
     def stream(self) -> Any:
-        """What carries its bytes, with a socket's methods."""
+        """The socket-like object that carries the connection's bytes."""
         return self.socket
 
     def record(self, event: str, **facts: Any) -> None:
-        """In a secure job's audit log, with who has called."""
+        """Writes an event and the caller's identity to the audit log, if the job is secure."""
 
     def close(self) -> None:
-        with self._sending:  # Else a send could write to whatever gets the descriptor next.
+        with self._send_lock:  # Else a send could write to whatever gets the descriptor next.
             self.socket.close()
 
     # ---- The handshake. It reads only what it needs, and is called when the socket is readable.
 
     def greet(self, rank: int, size: int) -> None:
         self._secret = self.key.secret
-        self._own, self._other = _CALLER, _CALLEE
+        self._own_role, self._peer_role = _CALLER, _CALLEE
         version = _VERSION | _ENCRYPTS * self.key.encrypts
         self._session = _GREETING.pack(_MAGIC, version, rank, size, secrets.token_bytes(_NONCE))
         self.socket.sendall(self._session + self._mac(b"greeting"))
 
     def hear_callee(self) -> bool:
-        """True once the callee has proven itself, and has been sent the caller's proof."""
+        """Advances the caller's handshake.
+
+        Returns True once the callee is authenticated and has been sent the caller's proof.
+        """
         if (answer := self._read(_NONCE + _MAC)) is None:
             return False
         if answer == IS_SECURE:
@@ -152,22 +165,22 @@ class Connection:
         if not any(answer):
             raise Refused(keys_differ())
         self._session += answer[:_NONCE]
-        self._check(answer[_NONCE:], _CALLEE)
+        self._check_mac(answer[_NONCE:], _CALLEE)
         self.socket.sendall(self._mac(_CALLER))
         return True
 
     @property
     def is_greeted(self) -> bool:
-        """The caller has the key, or replays the greeting of one that has."""
+        """Whether a valid greeting has arrived, which a holder of the key has sent or somebody has replayed."""
         return self.rank >= 0
 
     def hear_caller(self) -> bool:
-        """True once the caller has proven itself."""
+        """Advances the callee's handshake. Returns True once the caller is authenticated."""
         if self.is_greeted:
             if (proof := self._read(_MAC)) is not None:
-                self._check(proof, _CALLER)
+                self._check_mac(proof, _CALLER)
             return proof is not None
-        if self._hear_head() and (greeting := self._read(_GREETING.size + _MAC)) is not None:
+        if self._read_head() and (greeting := self._read(_GREETING.size + _MAC)) is not None:
             if is_tls(greeting) or is_tls(greeting.removeprefix(RENDEZVOUS_PREFIX)):
                 self.socket.sendall(_IS_CLEAR)
                 raise Denied("it encrypts, and this job does not; PYCOLL_SECURE must be the same on all ranks")
@@ -183,8 +196,12 @@ class Connection:
             self.rank, self.size = rank, size
         return False
 
-    def _hear_head(self) -> bool:
-        """True if it was complete before, so that the socket is still readable. Raises NeedsTls."""
+    def _read_head(self) -> bool:
+        """Reads the first HEAD_BYTES bytes.
+
+        Raises NeedsTls. Returns True if they were already buffered, in which case nothing was read and the socket is
+        still readable.
+        """
         if not (was_complete := len(self._buffer) >= HEAD_BYTES):
             self.fill(HEAD_BYTES - len(self._buffer))
         if len(head := bytes(self._buffer)) == HEAD_BYTES:
@@ -208,19 +225,19 @@ class Connection:
             mac.update(part)
         return mac.digest()
 
-    def _check(self, mac: bytes, *parts: bytes | memoryview) -> None:
+    def _check_mac(self, mac: bytes, *parts: bytes | memoryview) -> None:
         if not hmac.compare_digest(mac, self._mac(*parts)):
             raise ValueError("it sent bytes that were not signed with the job's key")
 
     # ---- Messages
 
     def sign(self, payload: bytes | memoryview) -> bytes:
-        """The head of the next message that is sent."""
+        """Returns the header for the next message to be sent."""
         self._sent += 1
-        return _HEAD.pack(len(payload), self._mac(self._own, (self._sent - 1).to_bytes(8, "big"), payload))
+        return _HEADER.pack(len(payload), self._mac(self._own_role, (self._sent - 1).to_bytes(8, "big"), payload))
 
     def send(self, payload: bytes | memoryview, seconds: float) -> None:
-        with self._sending:
+        with self._send_lock:
             head = self.sign(payload)
             self.socket.settimeout(wait_limit(seconds))
             for part in (head + payload,) if len(payload) < 1 << 16 else (head, payload):
@@ -230,15 +247,15 @@ class Connection:
         self.send(name.encode() + b" " + body, seconds)
 
     def parse(self, message: bytes) -> tuple[str, bytes]:
-        """At the callee: the name and the body of a request that the caller may make."""
+        """Returns the name and the body of a request at the callee, after checking that the caller may make it."""
         return requests.parse(self.service, message)
 
     def may_wait(self, request: str) -> bool:
-        """At the callee: whether a caller whose request is not answered yet is still there, and may still make it."""
+        """Whether a caller with an unanswered request is still connected, and is still allowed to make it."""
         return not self.closed
 
     def fill(self, most: int = 1 << 16) -> None:
-        """Reads what has come, for message()."""
+        """Reads the available bytes into the buffer, for message()."""
         self._append(self.socket.recv(most))
 
     def _append(self, data: bytes) -> None:
@@ -246,38 +263,41 @@ class Connection:
             raise ConnectionResetError("the other end has closed the connection")
         self._buffer += data
 
-    def _checked(self, length: int) -> int:
+    def _checked_length(self, length: int) -> int:
         if length > self.most_bytes:
             raise ValueError(f"it announced a message of {length} bytes, wanted at most {self.most_bytes}")
         return length
 
     def message(self) -> bytes | None:
-        """The next one, if all of it has been read."""
-        if len(self._buffer) < _HEAD.size:
+        """Returns the next message, or None if it has not been read completely."""
+        if len(self._buffer) < _HEADER.size:
             return None
-        length, mac = _HEAD.unpack_from(self._buffer)
-        if len(self._buffer) < _HEAD.size + self._checked(length):
+        length, mac = _HEADER.unpack_from(self._buffer)
+        if len(self._buffer) < _HEADER.size + self._checked_length(length):
             return None
-        del self._buffer[: _HEAD.size]
+        del self._buffer[: _HEADER.size]
         payload = self._take(length)
-        self._accept(mac, payload)
+        self._verify_message(mac, payload)
         return payload
 
     def receive(self, seconds: float) -> bytes:
-        """The next message. After a TimeoutError, for so long a silence, it may be called again."""
+        """Waits for the next message.
+
+        It may be called again after a TimeoutError, which follows `seconds` of silence.
+        """
         self.socket.settimeout(wait_limit(seconds))
         while (found := self.message()) is None:
             self._append(self.stream.recv(1 << 16))
         return found
 
     def receive_into(self, view: memoryview, seconds: float) -> None:
-        """The next message, which must be as long as the view."""
+        """Reads the next message into a view of exactly its length."""
         self.socket.settimeout(wait_limit(seconds))
-        while len(self._buffer) < _HEAD.size:
-            self.fill(_HEAD.size)
-        length, mac = _HEAD.unpack(self._take(_HEAD.size))
+        while len(self._buffer) < _HEADER.size:
+            self.fill(_HEADER.size)
+        length, mac = _HEADER.unpack(self._take(_HEADER.size))
         self._read_payload(view, length)
-        self._accept(mac, view)
+        self._verify_message(mac, view)
 
     def _read_payload(self, view: memoryview, length: int) -> None:
         if length != len(view):
@@ -289,6 +309,6 @@ class Connection:
                 raise ConnectionResetError("the other end has closed the connection")
             done += count
 
-    def _accept(self, mac: bytes, payload: bytes | memoryview) -> None:
-        self._check(mac, self._other, self._got.to_bytes(8, "big"), payload)
-        self._got += 1
+    def _verify_message(self, mac: bytes, payload: bytes | memoryview) -> None:
+        self._check_mac(mac, self._peer_role, self._received.to_bytes(8, "big"), payload)
+        self._received += 1

@@ -1,4 +1,4 @@
-"""Chooses the kind of a control connection. A key with a guard has none in clear."""
+"""Chooses the class of a control connection. A key with a guard never uses plaintext."""
 
 import socket
 
@@ -10,7 +10,10 @@ from .tls_connection import TlsConnection
 def connection_over(
     connected: socket.socket, key: Key, service: str = "", head: bytes = b"", *, uses_tls: bool = False
 ) -> Connection:
-    """service: at the callee. head: what has been read from the socket already. uses_tls: also without a guard."""
+    """Wraps a connected socket in the connection class that the key requires.
+
+    service: given at the callee. head: the bytes already read from the socket. uses_tls: use TLS even without a guard.
+    """
     kind = TlsConnection if uses_tls else Connection
     if key.guard:
         from .secure_connection import HttpsConnection, SecureConnection  # These import cryptography.

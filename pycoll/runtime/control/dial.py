@@ -1,4 +1,4 @@
-"""Calls control ports, several at once, so that one which is down or stopped delays nobody."""
+"""Connects to several control ports at once, so that one which is down or stopped delays nobody."""
 
 import errno
 import math
@@ -18,21 +18,23 @@ from .connections import connection_over
 from .shared_port import shortcut
 from .sockets import call_local, is_near, key_socket_of, user_of
 
-_AT_ONCE = 8  # addresses
-_ROUND = 2.0  # seconds after which a connection that is not made yet is tried anew; TCP repeats its SYN after one
-_TURN = 10.0  # seconds after which an address that is silent makes room for another
-_PAUSE = 0.02  # seconds between two attempts, for each address that refuses
-_CALLS, _LONGEST = 1000, 2.0  # attempts a second by all ranks of a large job together; seconds between two of one rank
-_LOOK = 0.002  # seconds between two looks at names that are being resolved
+_MOST_PARALLEL = 8  # addresses that are tried at the same time
+_CONNECT_TIMEOUT = 2.0  # seconds after which a pending connect is restarted; TCP repeats its SYN after one
+_SILENCE_TIMEOUT = 10.0  # seconds after which an address that is silent makes room for another
+_RETRY_INTERVAL = 0.02  # seconds between two attempts, for each address that refuses
+# The ranks of a large job together make at most this many attempts a second, but each waits at most this many seconds.
+_ATTEMPTS_PER_SECOND, _LONGEST_INTERVAL = 1000, 2.0
+_LOOKUP_POLL_INTERVAL = 0.002  # seconds between two checks of pending name lookups
 _KEY_SECONDS = 1.0  # for a process of this machine to tell its key
 
-#: Takes a socket that is connected to a proxy, and returns it or another one that leads to the callee. It may wait.
+#: Takes a socket that is connected to a proxy, and returns a socket that leads to the callee. It may block.
 Tunnel = Callable[[socket.socket], socket.socket]
 
 
 class Call:
-    """One attempt. It belongs in a selector, with itself as the data, until advance() is true.
+    """One non-blocking attempt to connect and authenticate.
 
+    It must be registered in a selector, with itself as the data, until advance() returns True.
     place: as connect() takes it. If `key` is unknown, a callee on this machine gets a second to tell it, which is the
     only wait; else it is the user's. caller: the rank and size that it says it has. inner: the listener, if the port is
     a shared one. Raises OSError and ValueError.
@@ -40,16 +42,16 @@ class Call:
 
     def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
         self._caller, self._inner, self._prefix = caller, inner, prefix_of(inner)
-        self.tunnel: Tunnel | None = None  # if the place is a proxy's
+        self.tunnel: Tunnel | None = None  # It is set if the address is a proxy's.
         if family != socket.AF_UNIX:
             family, place = shortcut(family, place)
-        self._family, self._place = family, place
+        self._family, self._sockaddr = family, place
         self._callee_wants_tls = False
         self.awaits_handshake = False
         self._connect(key)
 
     def _connect(self, key: Key) -> None:
-        family, place = self._family, self._place
+        family, place = self._family, self._sockaddr
         connecting = socket.socket(family)
         connecting.setblocking(False)
         self.connection, self.events = connection_over(connecting, key), selectors.EVENT_WRITE
@@ -59,10 +61,13 @@ class Call:
             raise ConnectionRefusedError("no process of this user listens there")
 
     def advance(self, selector: selectors.BaseSelector) -> bool:
-        """When the selector says so. True once both ends are proven. Raises OSError and ValueError."""
+        """Takes the next step when the socket is ready.
+
+        Returns True once both ends are authenticated. Raises OSError and ValueError.
+        """
         connection = self.connection
         if self.events == selectors.EVENT_READ:
-            return self._hear(selector)
+            return self._read_handshake(selector)
         if code := connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise OSError(code, os.strerror(code))
         key, opened = self._key_for(connection), connection.socket
@@ -84,13 +89,16 @@ class Call:
     def _key_for(self, connection: Connection) -> Key:
         if (key := connection.key).kind != "unknown":
             return key
-        if its := _key_of_callee(connection.socket, self._inner):
-            return key.with_secret_of(its)
+        if callee_key := _key_of_callee(connection.socket, self._inner):
+            return key.with_secret_of(callee_key)
         is_rank = self._caller[1] > 0  # Ranks that do not encrypt meet without a key.
         return key if is_rank and not key.encrypts else key.with_secret_of(user_key())
 
-    def _hear(self, selector: selectors.BaseSelector) -> bool:
-        """Calls again in TLS if the callee wants that: a port of this machine may be forwarded to another."""
+    def _read_handshake(self, selector: selectors.BaseSelector) -> bool:
+        """Reads the callee's handshake, and reconnects in TLS if the callee requires it.
+
+        That happens when a port of this machine is forwarded to another machine.
+        """
         former = self.connection
         try:
             return former.hear_callee()
@@ -105,7 +113,7 @@ class Call:
 
 
 def _key_of_callee(connected: socket.socket, inner: str) -> Key | None:
-    """None unless it is a process of this user on this machine."""
+    """Asks the callee for its key. Returns None unless it is a process of this user on this machine."""
     if not is_near(connected):
         return None
     try:
@@ -129,7 +137,7 @@ def dial(
     tunnel: Tunnel | None = None,
     fallbacks: Sequence[str] = (),
 ) -> Connection:
-    """The connection to whichever "host:port" or "key@host:port" proves itself first.
+    """Returns a connection to whichever "host:port" or "key@host:port" authenticates first.
 
     "/name" after the port names a listener behind a shared port.
 
@@ -141,27 +149,27 @@ def dial(
     Raises TimeoutError with the last reason; Refused if the only address has another key; Denied; with `once` any
     OSError.
     """
-    until = time.monotonic() + seconds
-    fall_back = time.monotonic() + min(_ROUND, seconds / 2) if fallbacks else math.inf
+    deadline = time.monotonic() + seconds
+    fall_back = time.monotonic() + min(_CONNECT_TIMEOUT, seconds / 2) if fallbacks else math.inf
     with selectors.DefaultSelector() as selector:
-        calls = _Calls(selector, key, caller, request, tunnel)
+        calls = _Attempts(selector, key, caller, request, tunnel)
         if unless:
             selector.register(unless.socket, selectors.EVENT_READ)
         try:
-            renewal, interval = 0.0, _PAUSE * min(len(addresses), _AT_ONCE)
-            longest = max(interval, min(caller[1] / _CALLS, _LONGEST))
-            while (now := time.monotonic()) < until:
+            renewal, interval = 0.0, _RETRY_INTERVAL * min(len(addresses), _MOST_PARALLEL)
+            longest = max(interval, min(caller[1] / _ATTEMPTS_PER_SECOND, _LONGEST_INTERVAL))
+            while (now := time.monotonic()) < deadline:
                 if now >= fall_back:
                     if not calls.is_connected():
                         addresses, renewal = [*addresses, *fallbacks], now
                     fall_back = math.inf
                 if now >= renewal:
                     calls.renew(addresses, anew=not once)
-                    renewal = until if once else now + interval
+                    renewal = deadline if once else now + interval
                     interval = min(2 * interval, longest)
                 calls.begin_resolved()
-                pause = min(renewal, fall_back, until) - now if calls.is_busy() or not once else 0
-                for ready, _ in selector.select(min(pause, _LOOK) if calls.lookups else pause):
+                pause = min(renewal, fall_back, deadline) - now if calls.is_busy() or not once else 0
+                for ready, _ in selector.select(min(pause, _LOOKUP_POLL_INTERVAL) if calls.lookups else pause):
                     if ready.data is None:
                         raise InterruptedError("another connection became readable")
                     if connection := calls.advance(ready.data):
@@ -176,27 +184,27 @@ def dial(
     raise TimeoutError(calls.reason())
 
 
-def resolve(address: str, until: float) -> list[str]:
-    """The numeric hosts of "host:port". until: of time.monotonic(). Raises OSError and ValueError."""
+def resolve(address: str, deadline: float) -> list[str]:
+    """Returns the numeric addresses of "host:port". deadline: a time.monotonic(). Raises OSError and ValueError."""
     lookup = _Lookup(address)
     while (found := lookup.found) is None:
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             raise TimeoutError(f"the name {lookup.host} was not resolved in time")
-        time.sleep(_LOOK)
+        time.sleep(_LOOKUP_POLL_INTERVAL)
     if isinstance(found, Exception):
         raise ConnectionError(f"the name {lookup.host} was not resolved: {found}")
     return [place[0] for *_, place in found]
 
 
 class _Lookup:
-    """Resolves an address. A name gets a thread, since the resolver has no deadline of ours. Raises ValueError."""
+    """A name lookup, which runs on a thread because getaddrinfo() takes no deadline. Raises ValueError."""
 
     def __init__(self, address: str) -> None:
         self.key, rest = split_address(address)
         rest, _, self.inner = rest.partition("/")
         host, _, port = rest.rpartition(":")
         self.host, self._port = host.strip("[]"), int(port)
-        self.found: Sequence[Any] | Exception | None = None  # None: not yet
+        self.found: Sequence[Any] | Exception | None = None  # It is None while the lookup runs.
         self._resolve(socket.AI_NUMERICHOST)
         if isinstance(self.found, socket.gaierror):
             self.found = None
@@ -210,7 +218,7 @@ class _Lookup:
             self.found = error.with_traceback(None)
 
 
-class _Calls:
+class _Attempts:
     def __init__(
         self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str, tunnel: Tunnel | None
     ) -> None:
@@ -218,7 +226,7 @@ class _Calls:
         self._tunnel = tunnel
         self.under_way: dict[Call, str] = {}  # with their addresses
         self.lookups: dict[str, _Lookup] = {}  # by their addresses
-        self._asked: set[Call] = set()
+        self._awaiting_reply: set[Call] = set()
         self._has_stalled = False
         self._no_answer = ConnectionError("no response")
         self.why: OSError = self._no_answer
@@ -242,12 +250,12 @@ class _Calls:
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
         for call in list(self.under_way) if anew else ():
             age, connected = time.monotonic() - call.connection.opened, call.events == selectors.EVENT_READ
-            self._has_stalled |= call.awaits_handshake and call not in self._asked and age > _ROUND
-            if (age > _TURN and len(addresses) > _AT_ONCE) if connected else age > _ROUND:
+            self._has_stalled |= call.awaits_handshake and call not in self._awaiting_reply and age > _CONNECT_TIMEOUT
+            if (age > _SILENCE_TIMEOUT and len(addresses) > _MOST_PARALLEL) if connected else age > _CONNECT_TIMEOUT:
                 self.end(call)
         called = {*self.under_way.values(), *self.lookups}
         others = [address for address in dict.fromkeys(addresses) if address not in called]
-        for address in random.SystemRandom().sample(others, min(len(others), _AT_ONCE - len(called))):
+        for address in random.SystemRandom().sample(others, min(len(others), _MOST_PARALLEL - len(called))):
             try:
                 self.lookups[address] = _Lookup(address)
             except (ValueError, TransportError) as error:
@@ -280,10 +288,10 @@ class _Calls:
             self.under_way[call] = address
 
     def advance(self, call: Call) -> Connection | None:
-        """The connection once it has won; it is the caller's then."""
+        """Advances one attempt, and returns its connection if it has won. The caller then owns the connection."""
         connection = call.connection
         try:
-            if call in self._asked:
+            if call in self._awaiting_reply:
                 connection.fill()
                 if connection.message() is None:
                     return None
@@ -291,10 +299,10 @@ class _Calls:
                 return None
             elif self._request:
                 connection.request(self._request, b"", _KEY_SECONDS)
-                self._asked.add(call)
+                self._awaiting_reply.add(call)
                 return None
         except (OSError, ValueError) as error:
-            if not isinstance(self.why, Refused):  # Another address of the same name says less.
+            if not isinstance(self.why, Refused):  # A refusal is more informative than the error of another address.
                 # A traceback would keep the callers' frames, and all that they hold, until the next collection.
                 self.why = error.with_traceback(None) if isinstance(error, OSError) else ConnectionError(str(error))
             self.end(call)
@@ -307,4 +315,4 @@ class _Calls:
         self._selector.unregister(call.connection.socket)
         call.connection.close()
         del self.under_way[call]
-        self._asked.discard(call)
+        self._awaiting_reply.discard(call)

@@ -21,15 +21,16 @@ class Dialer:
         self._address, self._key, self._proxy = address, key, None
         host, _, port = address.lower().rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
-        (name, url), (exemptions_name, exemptions) = _variable("https_proxy", "all_proxy"), _variable("no_proxy")
+        (name, url) = _first_variable("https_proxy", "all_proxy")
+        (exemptions_name, exemptions) = _first_variable("no_proxy")
         if not url or is_exempt(self._host, self._port, exemptions):
             return
-        self._way_out = f"a party connects directly only if {exemptions_name or 'NO_PROXY'} lists {self._host}"
+        self._remedy = f"a party connects directly only if {exemptions_name or 'NO_PROXY'} lists {self._host}"
         self._proxy = parse_proxy(url.strip())
         if not self._proxy:
             raise InvalidArgument(
                 f"Party: the proxy's URL in {name} is not supported, wanted [SCHEME://][USER:PASSWORD@]HOST[:PORT] "
-                f"with a percent-encoded password and one of {', '.join(DEFAULT_PORTS)}; {self._way_out}"
+                f"with a percent-encoded password and one of {', '.join(DEFAULT_PORTS)}; {self._remedy}"
             )
         try:
             self._host = self._host.encode("idna").decode()
@@ -39,7 +40,7 @@ class Dialer:
             raise InvalidArgument(f"Party: address is {address!r}, wanted the server's host:port")
 
     def dial(self, seconds: float) -> Connection:
-        """One attempt. Raises Denied or TransportError if another would end alike, else OSError."""
+        """Makes one attempt to connect. Raises Denied or TransportError if a retry is pointless, and else OSError."""
         if not self._proxy:
             return dial([self._address], self._key, seconds, once=True)
         from .tunnel import TunnelRefused, open_tunnel  # It imports python-socks, http.client and ssl.
@@ -50,12 +51,12 @@ class Dialer:
         except OSError as error:
             why = f"through the proxy {self._proxy.address}: {error.strerror or error}"
             if isinstance(error, TunnelRefused):
-                raise TransportError(f"Party: cannot connect to {self._address} {why}; {self._way_out}") from None
-            raise Denied(why) if isinstance(error, Denied) else ConnectionError(f"{why}; {self._way_out}") from None
+                raise TransportError(f"Party: cannot connect to {self._address} {why}; {self._remedy}") from None
+            raise Denied(why) if isinstance(error, Denied) else ConnectionError(f"{why}; {self._remedy}") from None
 
 
 def is_exempt(host: str, port: int, no_proxy: str) -> bool:
-    """Whether the list has *, the host, a domain above it, or its network. An entry with a port is for that alone.
+    """Whether NO_PROXY lists *, the host, a parent domain or its network. An entry with a port exempts only that port.
 
     urllib knows no networks, and takes "2.3" for a domain above 10.1.2.3. Beyond the forms of curl, this accepts
     host:port, *.corp.example, 10.*, netmasks, semicolons and * within a list.
@@ -80,7 +81,10 @@ def _matches(host: str, pattern: str) -> bool:
     return pattern.endswith(".*") and host.startswith(pattern.rstrip(".*") + ".")
 
 
-def _variable(*names: str) -> tuple[str, str]:
-    """The name and value of the first that is not empty. For urllib, an empty https_proxy would unset HTTPS_PROXY."""
+def _first_variable(*names: str) -> tuple[str, str]:
+    """Returns the name and value of the first non-empty variable, in lower or upper case.
+
+    For urllib, an empty https_proxy would unset HTTPS_PROXY.
+    """
     spellings = (spelling for name in names for spelling in (name, name.upper()))
     return next(((name, os.environ[name]) for name in spellings if os.environ.get(name)), ("", ""))

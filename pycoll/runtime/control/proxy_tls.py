@@ -7,14 +7,15 @@ from contextlib import ExitStack, suppress
 
 from ...base.threads import start_thread
 
-_PIECE = 1 << 16  # bytes
-_STALL = 600.0  # seconds for which the proxy may take nothing of what waits for it
-_NOT_NOW = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
+_CHUNK_BYTES = 1 << 16  # bytes
+_STALL_TIMEOUT = 600.0  # seconds for which the proxy may accept none of the pending bytes
+_WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
 def through_tls(connected: socket.socket, host: str, seconds: float) -> socket.socket:
-    """A socket whose bytes reach the proxy encrypted. The caller closes both. Raises OSError and TransportError.
+    """Returns a socket whose bytes reach the proxy encrypted.
 
+    The caller closes both. Raises OSError and TransportError.
     The proxy's certificate must be for `host`, and from a CA of the system. seconds: for the whole handshake.
     """
     with ExitStack() as failure:
@@ -28,7 +29,10 @@ def through_tls(connected: socket.socket, host: str, seconds: float) -> socket.s
 
 
 def _relay(outer: socket.socket, inner: socket.socket) -> None:
-    """Until either ends. One thread serves both directions, because OpenSSL allows no more on a connection."""
+    """Copies bytes between two sockets until either ends.
+
+    One thread serves both directions, because OpenSSL allows only one on a connection.
+    """
     unsent = {outer: b"", inner: b""}
     with outer, inner, suppress(OSError):
         outer.setblocking(False)
@@ -36,23 +40,26 @@ def _relay(outer: socket.socket, inner: socket.socket) -> None:
         while True:
             has_moved = False
             for source, sink in (inner, outer), (outer, inner):
-                with suppress(*_NOT_NOW):
-                    unsent[sink] = unsent[sink] or source.recv(_PIECE)
+                with suppress(*_WOULD_BLOCK):
+                    unsent[sink] = unsent[sink] or source.recv(_CHUNK_BYTES)
                     if not unsent[sink]:
                         return
-                    unsent[sink], has_moved = _rest(sink, unsent[sink]), True
+                    unsent[sink], has_moved = _send_some(sink, unsent[sink]), True
             if has_moved:
                 continue
             waiting = select.poll()
             for own, other in (inner, outer), (outer, inner):
                 if events := select.POLLOUT * bool(unsent[own]) | select.POLLIN * (not unsent[other]):
                     waiting.register(own, events)
-            if not waiting.poll(1e3 * _STALL) and unsent[outer]:
+            if not waiting.poll(1e3 * _STALL_TIMEOUT) and unsent[outer]:
                 return
 
 
-def _rest(sink: socket.socket, data: bytes) -> bytes:
-    """What a send leaves. A sink that has ended drops all, since its last bytes may still be there to read."""
+def _send_some(sink: socket.socket, data: bytes) -> bytes:
+    """Sends what the sink accepts and returns the rest.
+
+    If the sink has closed, the data are dropped without an error, since its last bytes may still be waiting to be read.
+    """
     try:
         return data[sink.send(data) :]
     except ConnectionError, ssl.SSLEOFError:

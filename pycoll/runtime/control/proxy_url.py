@@ -12,7 +12,10 @@ _MOST_BYTES = 255  # of a user name or a password in SOCKS 5
 
 @dataclass(frozen=True)
 class ProxyUrl:
-    """scheme: a key of DEFAULT_PORTS. user, password: without percent-encoding; empty if there is none."""
+    """The parts of a proxy's URL.
+
+    scheme: a key of DEFAULT_PORTS. user, password: without percent-encoding; empty if there is none.
+    """
 
     scheme: str
     host: str
@@ -30,7 +33,10 @@ def address_of(host: str, port: int) -> str:
 
 
 def parse_proxy(url: str) -> ProxyUrl | None:
-    """None if it is malformed or not supported. The parser's errors are dropped, since they may quote the password."""
+    """Returns the parsed URL, or None if it is malformed or not supported.
+
+    The parser's errors are dropped, since they may quote the password.
+    """
     try:
         parts = urlsplit(url if re.match(r"\w+:/", url) else f"http://{url}")
         port = DEFAULT_PORTS[parts.scheme] if parts.port is None else parts.port

@@ -1,4 +1,7 @@
-"""Every request that a control port takes. On the wire it is its name, a space and its body. See docs/wire.md."""
+"""The table of all requests that control ports accept.
+
+On the wire, a request is its name, a space and its body. See docs/wire.md.
+"""
 
 from typing import NamedTuple
 
@@ -19,7 +22,7 @@ class Request(NamedTuple):
 _WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
 _PROBE = Request("the id of the client's host", 64, "the id of the server's host", ("join", "fetch"))
 
-#: By service, and by name.
+#: The requests, by service and by name.
 REQUESTS = {
     "rendezvous": {
         "identify": Request("JSON: fingerprints of the client's job", 8 << 10, "none"),
@@ -85,17 +88,17 @@ REQUESTS = {
 
 
 def most_bytes(service: str) -> int:
-    """Of a whole request to it."""
+    """Returns the size of the longest request that a service accepts, including its name."""
     return max(len(name) + 1 + request.most_bytes for name, request in REQUESTS[service].items())
 
 
 def actions_of(service: str) -> list[str]:
-    """The permissions of the service's requests. A client needs at least one of them to connect."""
+    """Returns the permissions of the service's requests. A client needs at least one of them to connect."""
     return list(dict.fromkeys(action for request in REQUESTS[service].values() for action in request.actions))
 
 
 def parse(service: str, message: bytes) -> tuple[str, bytes]:
-    """Its name and body. Raises ValueError if the service has no such request."""
+    """Splits a request into its name and body. Raises ValueError if the service has no such request."""
     word, _, body = message.partition(b" ")
     name = word.decode()
     if name not in REQUESTS[service]:

@@ -1,9 +1,9 @@
-"""The address that this machine has on the way to another, and what to do if there is no way."""
+"""Finds this machine's source address towards another host, and words the advice for unreachable hosts."""
 
 import socket
 from contextlib import suppress
 
-#: The ends of sentences about a listener that cannot be reached, and about two hosts that cannot reach each other.
+#: The advice that ends the errors about an unreachable listener, and about two hosts that cannot reach each other.
 LISTENER_REMEDIES = (
     "if that host is behind NAT or a firewall, put all hosts in one VPN and use its address there, or forward a port "
     "to it and set PYCOLL_PORT and PYCOLL_ADDRESS on it"
@@ -15,12 +15,12 @@ PAIR_REMEDIES = (
 
 
 def own_address(other: str) -> str:
-    """As source_for(), but this machine's name if no route is known."""
+    """Returns the source address towards another host, or this machine's name if no route is known."""
     return source_for(other) or socket.gethostname()
 
 
 def source_for(other: str) -> str:
-    """The address from which this machine calls the other, a name or an address; "" if no route is known."""
+    """Returns this machine's source address towards a host name or address, or "" if no route is known."""
     with suppress(OSError, UnicodeError):
         for family, kind, _, _, address in socket.getaddrinfo(other, 22, type=socket.SOCK_DGRAM):
             with suppress(OSError), socket.socket(family, kind) as probe:

@@ -14,7 +14,7 @@ from .tls_connection import TlsConnection
 
 
 class SecureConnection(TlsConnection):
-    """peer: the other end's Identity, once TLS has proven it."""
+    """A TLS connection with certificates and a policy. peer: the other end's Identity, once TLS has proven it."""
 
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         super().__init__(connected, key, head)
@@ -38,7 +38,7 @@ class SecureConnection(TlsConnection):
         return self.peer is not None
 
     def _check_callee(self) -> None:
-        """Only members are believed, since what they send may be a pickle."""
+        """Raises unless the callee is a member, since what it sends may be a pickle."""
         if denial := self._guard.denial(self.peer, ["join"]):
             raise Denied(f"it is no member: {denial.sentence}")
         if suspension := self._guard.suspension(self.peer):
@@ -55,7 +55,7 @@ class SecureConnection(TlsConnection):
         return name, body
 
     def permit(self, request: str) -> None:
-        """At the callee. Raises Denied, and tells the caller, unless it may make that request now."""
+        """Raises Denied at the callee, and tells the caller, unless the caller may make that request now."""
         self._permit(requests.REQUESTS[self.service][request].actions)
 
     def check_issuer(self) -> None:
@@ -99,7 +99,7 @@ class HttpsConnection(SecureConnection):
 
     def message(self) -> bytes | None:
         head, end, _ = self._buffer.partition(b"\r\n\r\n")
-        self._checked(len(head))
+        self._checked_length(len(head))
         return self._take(len(head) + len(end)).partition(b" ")[0] if end else None
 
     def sign(self, payload: bytes | memoryview, status: bytes = b"200 OK") -> bytes:

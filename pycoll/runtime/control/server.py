@@ -1,6 +1,6 @@
 """The control server: one thread of the process accepts at all its listeners, authenticates, and reads requests.
 
-Until it has proven itself, a caller has a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
+Until it is authenticated, a caller gets a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
 TLS what OpenSSL needs for a handshake.
 
 By default each service has its own port, so it is open only while needed and can have its own key. The data port is
@@ -27,18 +27,20 @@ from .connection import Connection, NeedsTls, Refused, may_greet
 from .connections import connection_over
 from .sockets import bind_local, key_socket_of, receive_socket, user_of
 
-PATIENCE = 5  # seconds for a caller to prove itself, and to take more of a reply
-# Callers that may wait at once. The silent ones never push out one that has greeted, which in clear takes the key.
+PEER_TIMEOUT = 5  # seconds for a caller to authenticate, and to read more of a reply
+PATIENCE = PEER_TIMEOUT  # monitor/monitor.py imports it by this name.
+# The limits on unauthenticated connections. Silent ones never evict one that has sent a greeting, which in plaintext
+# requires the key.
 _MOST_SILENT, _MOST_GREETED = 128, 512
-_AT_ONCE = 16  # callers that are accepted before the others are heard again
-_RECOVERED = 2.0  # seconds without a lack of descriptors after which it counts as over
+_ACCEPT_BATCH = 16  # connections that are accepted in a row before the others are served again
+_RECOVERY_SECONDS = 2.0  # seconds without a shortage of descriptors after which it counts as over
 
 #: Takes a request's connection, name and body on the server's thread. It must not wait; raising ends the connection.
 Handler = Callable[[Connection, str, bytes], object]
 
 
 class Inner(NamedTuple):
-    """The place of a listener behind a shared port. socket: the Unix socket to which its callers are passed."""
+    """The endpoint of a listener behind a shared port. socket: the Unix socket to which its connections are passed."""
 
     socket: socket.socket
     port: int
@@ -46,14 +48,15 @@ class Inner(NamedTuple):
 
 
 class Acceptor:
-    """Takes callers that have one short thing to say, at a bound socket, which it owns. At a Unix socket, of this user.
+    """Serves one short unauthenticated exchange per connection on a bound socket, which it owns.
 
-    hear: is given a caller and a buffer of its own, on the server's thread. It is called again as long as it raises
-    BlockingIOError, and then the caller is closed. Raises OSError and TransportError.
+    On a Unix socket, it accepts only this user.
+    handler: called on the server's thread with the connection and its buffer. It is called again as long as it raises
+    BlockingIOError, and then the connection is closed. Raises OSError and TransportError.
     """
 
-    def __init__(self, bound: socket.socket, hear: Callable[[socket.socket, bytearray], object]) -> None:
-        self.hear, self._bound = hear, bound
+    def __init__(self, bound: socket.socket, handler: Callable[[socket.socket, bytearray], object]) -> None:
+        self.handler, self._bound = handler, bound
         with ExitStack() as failure:
             _listen(failure.enter_context(bound))
             self._server = _server.get(_Server)
@@ -61,11 +64,11 @@ class Acceptor:
             failure.pop_all()
 
     def close(self) -> None:
-        self._server.remove(self, [self._bound], proven=False)
+        self._server.remove(self, [self._bound], authenticated=False)
 
 
-class _Arrival:
-    """An Acceptor's caller."""
+class _PendingConnection:
+    """A connection that an Acceptor has accepted, and whose handler has not finished."""
 
     def __init__(self, caller: socket.socket, acceptor: Acceptor) -> None:
         self.socket, self.acceptor = caller, acceptor
@@ -73,8 +76,8 @@ class _Arrival:
 
 
 def _listen(bound: socket.socket) -> None:
-    if bound.family != socket.AF_UNIX:  # The kernel keeps callers to itself for as long as they send nothing.
-        bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PATIENCE)
+    if bound.family != socket.AF_UNIX:  # The kernel holds back connections until they send data.
+        bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, PEER_TIMEOUT)
     bound.listen(socket.SOMAXCONN)
     bound.setblocking(False)
 
@@ -82,9 +85,9 @@ def _listen(bound: socket.socket) -> None:
 class Listener:
     """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
 
-    ended: is told of each connection that has ended after its proof. shares_key: processes of this user on this
+    ended: called for each authenticated connection that has ended. shares_key: processes of this user on this
     machine may ask for the key, unless the user gave it or the job is secure. is_brief: a caller that the handler has
-    not released within PATIENCE is dropped, even if it has proven itself. also: sockets with the same TCP port at
+    not released within PEER_TIMEOUT is dropped, even if authenticated. also: sockets with the same TCP port at
     other addresses, which set_accepting() leaves alone. Raises OSError and TransportError.
     """
 
@@ -102,7 +105,8 @@ class Listener:
     ) -> None:
         self.service, self.key, self.handler, self.ended, self.is_brief = service, key, handler, ended, is_brief
         self.refusal = ""  # why the first caller was refused
-        self.refused_rank: tuple[float, str] | None = None  # when and why, of the first that claimed to be a rank
+        # the time and reason of the first refusal of a caller that claimed to be a rank
+        self.refused_rank: tuple[float, str] | None = None
         if isinstance(bound, Inner):
             self.socket, self.port, self.inner = bound
         else:
@@ -110,7 +114,8 @@ class Listener:
             self.port = 0 if bound.family == socket.AF_UNIX else bound.getsockname()[1]
         with ExitStack() as failure:
             self._sockets = [failure.enter_context(each) for each in (*also, self.socket)]
-            if shares_key and key.kind != "given" and not key.guard:  # First, so that who finds the port finds this.
+            # The key socket opens first, so that whoever finds the port also finds it.
+            if shares_key and key.kind != "given" and not key.guard:
                 self._sockets.insert(0, failure.enter_context(bind_local(key_socket_of(self.port, self.inner))))
             self._server = _server.get(_Server)
             own = self._sockets[:-1] if isinstance(bound, Inner) else self._sockets
@@ -124,33 +129,36 @@ class Listener:
 
     @property
     def starved(self) -> float:
-        """Seconds for which this process has had no descriptor for its callers."""
+        """The seconds for which this process has lacked descriptors for new connections."""
         first, last = self._server.starvation
-        return last - first if time.monotonic() < last + _RECOVERED else 0.0
+        return last - first if time.monotonic() < last + _RECOVERY_SECONDS else 0.0
 
     def set_accepting(self, accepting: bool) -> None:
-        """While it is not, callers wait in the kernel's backlog. Behind a shared port they are taken all the same."""
+        """Pauses or resumes accepting.
+
+        While it is paused, callers wait in the kernel's backlog. Behind a shared port this has no effect.
+        """
         if self.socket.family != socket.AF_UNIX:
             self._server.set_accepting(self, accepting)
 
     def stop_listening(self) -> None:
-        """Frees the port at once. Callers that have proven themselves are still heard."""
-        self._server.remove(self, self._sockets, proven=False)
+        """Frees the port at once. Authenticated connections are still served."""
+        self._server.remove(self, self._sockets, authenticated=False)
 
     def close(self) -> None:
-        self._server.remove(self, self._sockets, proven=True)
+        self._server.remove(self, self._sockets, authenticated=True)
 
     def release(self, connection: Connection) -> None:
-        """For a handler: from now on the connection is the caller's to read and to close."""
+        """Hands a connection over to the code that calls this, which reads and closes it from now on."""
         self._server.forget(connection)
 
     def hang_up(self, connection: Connection) -> None:
-        """From any thread. `ended` is not told."""
+        """Closes a connection without calling `ended`. Any thread may call this."""
         self._server.hang_up(connection)
 
 
 def reply(caller: Connection, payload: bytes) -> None:
-    """From any thread, without waiting. A caller that has yet to take its last reply is dropped instead."""
+    """Sends a reply without blocking, from any thread. A caller that has not read its last reply is dropped instead."""
     if _server.made:
         _server.made.reply(caller, payload)
 
@@ -167,13 +175,13 @@ class _Server:
                 "init: pycoll needs real threads and epoll, which gevent's or eventlet's monkey patching has replaced; "
                 "run the ranks in processes that are not patched"
             )
-        self._selector = selectors.EpollSelector()  # It takes a socket while another thread waits.
+        self._selector = selectors.EpollSelector()  # Epoll allows registering a socket while another thread waits.
         # A listener may be closed by the garbage collector, on any thread. Handlers run without the lock.
         self._lock = threading.RLock()
         self._listener_of: dict[Connection, Listener] = {}
-        self._silent: dict[Connection | _Arrival, None] = {}  # oldest first, as is the next
-        self._greeted: dict[Connection | _Arrival, None] = {}
-        self._brief: dict[Connection | _Arrival, None] = {}  # proven callers of brief listeners
+        self._silent: dict[Connection | _PendingConnection, None] = {}  # This and the next are ordered oldest first.
+        self._greeted: dict[Connection | _PendingConnection, None] = {}
+        self._brief: dict[Connection | _PendingConnection, None] = {}  # authenticated callers of brief listeners
         self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
         self._paused: set[Listener] = set()
         self._abandoned = False
@@ -194,7 +202,7 @@ class _Server:
                 self._paused.add(listener)
                 self._selector.unregister(listener.socket)
 
-    def remove(self, listener: Listener | Acceptor, sockets: list[socket.socket], *, proven: bool) -> None:
+    def remove(self, listener: Listener | Acceptor, sockets: list[socket.socket], *, authenticated: bool) -> None:
         if self._abandoned:
             return
         with self._lock:
@@ -204,8 +212,8 @@ class _Server:
                     with suppress(KeyError):  # Its listener could not be made, or is paused.
                         self._selector.unregister(each)
                     each.close()
-            for connection, its in list(self._listener_of.items()):
-                if its is listener and (proven or not self._is_proven(connection)):
+            for connection, owner in list(self._listener_of.items()):
+                if owner is listener and (authenticated or not self._is_authenticated(connection)):
                     self._drop(connection)
 
     def forget(self, connection: Connection) -> None:
@@ -223,12 +231,12 @@ class _Server:
         message = memoryview(connection.sign(payload) + payload)
         with self._lock:
             if connection in self._unsent:
-                self._end(connection, "it sent a request before reading the previous reply")
+                self._end_connection(connection, "it sent a request before reading the previous reply")
             elif connection in self._listener_of:
                 self._write(connection, message)
 
     def abandon(self) -> None:
-        """In a fork, whose copies of the sockets would outlive the process."""
+        """Closes a forked child's copies of the sockets, which would otherwise outlive the parent."""
         self._abandoned = True
         for key in list(self._selector.get_map().values()):
             with suppress(OSError):
@@ -237,11 +245,12 @@ class _Server:
             listener.socket.close()
         self._selector.close()
 
-    def _is_proven(self, connection: Connection) -> bool:
+    def _is_authenticated(self, connection: Connection) -> bool:
         return connection not in self._silent and connection not in self._greeted
 
-    def _drop(self, connection: Connection | _Arrival) -> None:
-        if isinstance(connection, _Arrival):  # A shutdown would also end it for the listener that it was passed to.
+    def _drop(self, connection: Connection | _PendingConnection) -> None:
+        if isinstance(connection, _PendingConnection):
+            # A shutdown would also end it for the listener that it was passed to.
             del self._silent[connection]
             self._selector.unregister(connection.socket)
             connection.socket.close()
@@ -251,9 +260,9 @@ class _Server:
             connection.socket.shutdown(socket.SHUT_RDWR)
         connection.close()
 
-    def _end(self, connection: Connection, why: object) -> None:
+    def _end_connection(self, connection: Connection, why: object) -> None:
         with self._lock:
-            listener = self._listener_of.get(connection) if self._is_proven(connection) else None
+            listener = self._listener_of.get(connection) if self._is_authenticated(connection) else None
             self._drop(connection)
         if listener:
             log.debug("%s: a connection has ended: %r", listener.service, why)
@@ -269,12 +278,12 @@ class _Server:
             with suppress(BlockingIOError):
                 rest = rest[connection.stream.send(rest) :]
         except OSError as error:
-            self._end(connection, error)
+            self._end_connection(connection, error)
             return
         self._selector.modify(connection.socket, selectors.EVENT_READ | selectors.EVENT_WRITE * bool(rest), connection)
         self._unsent.pop(connection, None)
         if rest:
-            self._unsent[connection] = rest, time.monotonic() + PATIENCE
+            self._unsent[connection] = rest, time.monotonic() + PEER_TIMEOUT
 
     def _serve(self) -> None:
         with suppress(OSError):  # The program has closed all its descriptors.
@@ -282,53 +291,56 @@ class _Server:
                 for key, events in self._selector.select(1 if self._listener_of or self._silent else None):
                     if isinstance(key.data, Listener | Acceptor):
                         self._accept(key.fileobj, key.data)  # type: ignore[arg-type]
-                    elif isinstance(key.data, _Arrival):
-                        self._hear_arrival(key.data)
+                    elif isinstance(key.data, _PendingConnection):
+                        self._on_pending_readable(key.data)
                     elif events & selectors.EVENT_READ:
-                        self._hear(key.data)
+                        self._on_readable(key.data)
                     else:
                         with self._lock:
                             if key.data in self._unsent:
                                 self._write(key.data, self._unsent[key.data][0])
                 with self._lock:
-                    for late in [each for each, (_, until) in self._unsent.items() if time.monotonic() > until]:
-                        self._end(late, "it does not read its reply")
+                    for late in [each for each, (_, deadline) in self._unsent.items() if time.monotonic() > deadline]:
+                        self._end_connection(late, "it does not read its reply")
                     for callers in (self._silent, self._greeted, self._brief):
                         most = _MOST_SILENT if callers is self._silent else _MOST_GREETED
-                        while callers and (len(callers) > most or _is_late(next(iter(callers)))):
+                        while callers and (len(callers) > most or _has_expired(next(iter(callers)))):
                             self._drop(next(iter(callers)))
 
     def _accept(self, listening: socket.socket, listener: Listener | Acceptor) -> None:
         try:
             with self._lock:
-                for _ in range(_AT_ONCE if listening.fileno() >= 0 else 0):
+                for _ in range(_ACCEPT_BATCH if listening.fileno() >= 0 else 0):
                     connected, kept = listening.accept()[0], False
                     try:
-                        kept = self._take(connected, listener, listening)
+                        kept = self._admit(connected, listener, listening)
                     finally:
                         if not kept:
                             connected.close()
         except BlockingIOError, ConnectionError:  # Nobody else is there, or the caller has gone.
             return
         except OSError as error:  # No descriptor is left, and the caller stays in the backlog.
-            self._note_lack(error)
+            self._note_descriptor_shortage(error)
             time.sleep(0.05)
 
-    def _note_lack(self, error: Exception) -> None:
+    def _note_descriptor_shortage(self, error: Exception) -> None:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
             now, (first, last) = time.monotonic(), self.starvation
-            self.starvation = first if now < last + _RECOVERED else now, now
+            self.starvation = first if now < last + _RECOVERY_SECONDS else now, now
 
-    def _take(self, connected: socket.socket, listener: Listener | Acceptor, listening: socket.socket) -> bool:
-        """True if the caller is heard from now on. Garbage is turned away before anything is made for it."""
+    def _admit(self, connected: socket.socket, listener: Listener | Acceptor, listening: socket.socket) -> bool:
+        """Starts to serve an accepted socket, and returns False if it is to be closed instead.
+
+        Garbage is rejected before anything is allocated for it.
+        """
         if isinstance(listener, Acceptor):
             if listening.family == socket.AF_UNIX and user_of(connected) != os.geteuid():
                 return False
             connected.setblocking(False)
-            if self._is_heard(arrival := _Arrival(connected, listener)):
+            if self._try_handler(pending := _PendingConnection(connected, listener)):
                 return False
-            self._selector.register(connected, selectors.EVENT_READ, arrival)
-            self._silent[arrival] = None
+            self._selector.register(connected, selectors.EVENT_READ, pending)
+            self._silent[pending] = None
             return True
         if listening is not listener.socket and listening.family == socket.AF_UNIX:
             if user_of(connected) == os.geteuid():
@@ -336,18 +348,18 @@ class _Server:
             return False
         if not (may_greet(connected) if listener.port else user_of(connected) in (os.geteuid(), 0)):
             return False
-        self._begin(listener, connected)
+        self._register(listener, connected)
         return True
 
     def take_passed(self, listener: Listener, connected: socket.socket, head: bytes) -> None:
-        """A caller of a shared port. The lock is held."""
+        """Adopts a connection that a shared port has passed on. The lock must be held."""
         with ExitStack() as failure:
             failure.enter_context(connected)
             if listener.socket.fileno() >= 0:
-                self._begin(listener, connected, head)
+                self._register(listener, connected, head)
                 failure.pop_all()
 
-    def _begin(
+    def _register(
         self, listener: Listener, connected: socket.socket, head: bytes = b"", *, uses_tls: bool = False
     ) -> Connection:
         connected.setblocking(False)
@@ -357,27 +369,27 @@ class _Server:
         self._listener_of[connection], self._silent[connection] = listener, None
         return connection
 
-    def _hear_arrival(self, arrival: _Arrival) -> None:
+    def _on_pending_readable(self, pending: _PendingConnection) -> None:
         with self._lock:
-            if arrival in self._silent and self._is_heard(arrival):
-                self._drop(arrival)
+            if pending in self._silent and self._try_handler(pending):
+                self._drop(pending)
 
-    def _is_heard(self, arrival: _Arrival) -> bool:
+    def _try_handler(self, pending: _PendingConnection) -> bool:
         try:
-            arrival.acceptor.hear(arrival.socket, arrival.head)
+            pending.acceptor.handler(pending.socket, pending.head)
         except BlockingIOError:
             return False
         except Exception as error:  # Whatever one caller has sent, the others are served.
-            self._note_lack(error)
+            self._note_descriptor_shortage(error)
             log.debug("a connection to a shared port could not be forwarded: %r", error)
         return True
 
-    def _hear(self, connection: Connection) -> None:
+    def _on_readable(self, connection: Connection) -> None:
         if (listener := self._listener_of.get(connection)) is None:
             return
         try:
             with self._lock:
-                if self._is_proven(connection):
+                if self._is_authenticated(connection):
                     connection.fill()
                 elif not self._authenticate(connection):
                     return
@@ -396,25 +408,25 @@ class _Server:
                     listener.port,
                     error,
                 )
-            self._end(connection, error)
+            self._end_connection(connection, error)
 
     def _upgrade(self, connection: Connection, listener: Listener, head: bytes) -> None:
-        """Hears the caller's socket in TLS from now on."""
+        """Switches a caller's socket to TLS."""
         try:
             listener.key.tls_context()  # The first one is slow, so it is not made under the lock.
             with self._lock:
                 if connection not in self._listener_of:  # The listener has closed meanwhile.
                     return
                 self.forget(connection)
-                connection = self._begin(listener, connection.socket, head, uses_tls=True)
+                connection = self._register(listener, connection.socket, head, uses_tls=True)
         except Exception as error:  # The other services need this thread.
             listener.refusal = listener.refusal or str(error)
-            self._end(connection, error)
+            self._end_connection(connection, error)
         else:
-            self._hear(connection)
+            self._on_readable(connection)
 
     def _authenticate(self, connection: Connection) -> bool:
-        """True once the caller has proven itself."""
+        """Advances the handshake, and returns True once the caller is authenticated."""
         if connection.hear_caller():
             self._silent.pop(connection, None)
             self._greeted.pop(connection, None)
@@ -422,11 +434,11 @@ class _Server:
                 self._brief[connection] = None
         elif connection.is_greeted and connection in self._silent:
             self._greeted[connection] = self._silent.pop(connection)
-        return self._is_proven(connection)
+        return self._is_authenticated(connection)
 
 
-def _is_late(connection: Connection | _Arrival) -> bool:
-    return time.monotonic() > connection.opened + PATIENCE
+def _has_expired(connection: Connection | _PendingConnection) -> bool:
+    return time.monotonic() > connection.opened + PEER_TIMEOUT
 
 
 _server = PerProcess(_Server.abandon)

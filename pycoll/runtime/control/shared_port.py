@@ -20,14 +20,14 @@ from .connection import HEAD_BYTES, inner_named, is_prefix, is_rank, may_begin, 
 from .server import Acceptor, Inner
 from .sockets import LOOPBACK, bind, bind_local, call_local, inner_socket_of, receive_socket, send_socket
 
-_SHARERS = 256  # processes at one port that give it to further ones
-_ANSWER = 0.5  # seconds for one of them to do so
-_PATIENCE = 3.0  # seconds for a port to become free, or for its process to offer it
-_JOINS = 16  # join listeners that are tried for a newcomer who names none
+_MOST_SHARERS = 256  # the most processes that offer one port's socket to others
+_SHARER_TIMEOUT = 0.5  # seconds for one of them to pass the socket
+_OPEN_TIMEOUT = 3.0  # seconds for a port to become free, or for its process to offer it
+_JOIN_LISTENERS = 16  # join listeners that are tried for a newcomer that names none
 
 
 class Ports(Protocol):
-    """environment.ports.PortSettings"""
+    """The fields of environment.ports.PortSettings that this module needs."""
 
     @property
     def ports(self) -> range: ...
@@ -40,8 +40,9 @@ class Ports(Protocol):
 
 
 class SharedPort:
-    """It stays open until the process ends. hosts, port: where others call; numeric. local: where this machine does.
+    """A listening TCP port that routes connections to inner listeners, and stays open until the process ends.
 
+    hosts, port: the numeric address for other machines. local: the address for this machine.
     inner_hosts: the machine's own addresses at which it listens, at the port of `local`.
     """
 
@@ -51,28 +52,37 @@ class SharedPort:
         self.local = _bound_host(settings) or LOOPBACK, self._inner_port
         self.inner_hosts = [self.local[0]] if settings.interface else _core.own_hosts("")
         self._external = settings.host
-        for number in range(_SHARERS):
+        for number in range(_MOST_SHARERS):
             with suppress(OSError):  # Another process has this number.
-                Acceptor(bind_local(_sharer(self._inner_port, number)), self._give)
+                Acceptor(bind_local(_sharer_socket_name(self._inner_port, number)), self._pass_listening_socket)
                 break
         Acceptor(listening, self._route)
 
     def inner(self, name: str | None = None) -> Inner:
-        """For a Listener. name: at most 8 letters and digits; "" is the rendezvous. Raises OSError if it is taken."""
+        """Binds the endpoint for a Listener behind this port.
+
+        name: at most 8 letters and digits; "" is the rendezvous. Raises OSError if the name is taken.
+        """
         name = secrets.token_hex(4) if name is None else name
         return Inner(bind_local(inner_socket_of(self._inner_port, name)), self._inner_port, name)
 
     def address(self, name: str, preferred: str = "") -> str:
-        """Of an inner listener, for dial(). preferred: an address of this machine, unless it has an external one."""
+        """Returns an inner listener's address, for dial().
+
+        preferred: the address of this machine to use, unless it has an external one.
+        """
         host = self._external or (preferred if preferred in self.inner_hosts else self.hosts[0])
         return f"{host}:{self.port}/{name}"
 
     def addresses(self, name: str) -> list[str]:
-        """All numeric ones of an inner listener. Hosts behind the same router may need those that are not external."""
+        """Returns all numeric addresses of an inner listener.
+
+        Hosts behind the same router may need the internal ones.
+        """
         places = [*((host, self.port) for host in self.hosts), *((host, self._inner_port) for host in self.inner_hosts)]
         return [f"{host}:{port}/{name}" for host, port in dict.fromkeys(places)]
 
-    def _give(self, sharer: socket.socket, _: bytearray) -> None:
+    def _pass_listening_socket(self, sharer: socket.socket, _: bytearray) -> None:
         send_socket(sharer, self._listening)
 
     def _route(self, caller: socket.socket, head: bytearray) -> None:
@@ -85,7 +95,7 @@ class SharedPort:
         elif is_prefix(head):
             names, head = [inner_named(head)], bytearray()
         else:
-            names = [join_name(number) for number in range(_JOINS)]
+            names = [join_name(number) for number in range(_JOIN_LISTENERS)]
         for name in names:
             with suppress(ConnectionError), call_local(inner_socket_of(self._inner_port, name), 0) as inner:
                 send_socket(inner, caller, bytes(head))
@@ -96,7 +106,7 @@ def join_name(number: int) -> str:
     return f"join{number}"
 
 
-def _sharer(port: int, number: int) -> str:
+def _sharer_socket_name(port: int, number: int) -> str:
     return f"pycoll-sharer-{port}-{number}"
 
 
@@ -107,17 +117,20 @@ class _Ports:
     def __init__(self) -> None:
         self.open: dict[int, SharedPort] = {}  # by the port on this machine
         self.own: dict[Ports, SharedPort] = {}
-        self.hosts: dict[Ports, list[str]] = {}  # that are announced
+        self.hosts: dict[Ports, list[str]] = {}  # the announced addresses
 
 
 _ports: PerProcess[_Ports] = PerProcess(lambda _: None)  # The control server closes a fork's sockets.
 
 
 def shared_port(settings: Ports) -> SharedPort:
-    """This process's: the first free port of the range, else one that its user has. Raises TransportError."""
+    """Returns this process's shared port: the first free one of the range, or else one that its user has open.
+
+    Raises TransportError.
+    """
     ports = _ports.get(_Ports)
     if settings not in ports.own:
-        until = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _OPEN_TIMEOUT
         while True:
             try:
                 ports.own[settings] = _open(settings, settings.ports)
@@ -125,7 +138,7 @@ def shared_port(settings: Ports) -> SharedPort:
             except TransportError:
                 raise
             except OSError as error:
-                if error.errno != errno.EADDRINUSE or time.monotonic() > until:
+                if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
                     first, last = settings.ports[0], settings.ports[-1]
                     raise TransportError(
                         f"init: host {socket.gethostname()} cannot listen on port "
@@ -137,7 +150,10 @@ def shared_port(settings: Ports) -> SharedPort:
 
 
 def shared_port_at(settings: Ports, port: int) -> SharedPort | None:
-    """The one that has this number, outside or inside; None if the range has none. Raises OSError."""
+    """Opens the shared port with this external or internal number, or returns None if it is out of range.
+
+    Raises OSError.
+    """
     for inner in (port - settings.shift, port):
         if inner in settings.ports:
             return _open(settings, range(inner, inner + 1))
@@ -145,7 +161,7 @@ def shared_port_at(settings: Ports, port: int) -> SharedPort | None:
 
 
 def announced_hosts(settings: Ports) -> list[str]:
-    """Numeric. From now on, shortcut() knows them. Raises TransportError."""
+    """Returns the numeric addresses to announce, and records them for shortcut(). Raises TransportError."""
     known = _ports.get(_Ports).hosts
     if settings not in known and not settings.host:
         known[settings] = _core.own_hosts(settings.interface)
@@ -161,7 +177,10 @@ def announced_hosts(settings: Ports) -> list[str]:
 
 
 def shortcut(family: int, place: Any) -> tuple[int, Any]:
-    """The same, unless the place is this machine's own outer address, which many routers do not lead back inside."""
+    """Replaces this machine's own external address by its local one, and returns any other address unchanged.
+
+    Many routers do not route their external address back inside.
+    """
     for settings, hosts in list(_ports.made.hosts.items()) if _ports.made else ():
         if settings.host and place[0] in hosts and place[1] - settings.shift in settings.ports:
             host = _bound_host(settings) or LOOPBACK
@@ -186,7 +205,7 @@ def _open(settings: Ports, candidates: range) -> SharedPort:
 
 
 def _listen(host: str, port: int) -> socket.socket | None:
-    """None if the port is taken."""
+    """Returns a listening socket, or None if the port is taken."""
     try:
         with ExitStack() as failure:
             listening = failure.enter_context(bind(host, port))
@@ -200,9 +219,9 @@ def _listen(host: str, port: int) -> socket.socket | None:
 
 
 def _borrow(port: int) -> socket.socket | None:
-    """The listening socket of another process of this user."""
-    for number in range(_SHARERS):
-        with suppress(OSError), call_local(_sharer(port, number), _ANSWER) as sharer:
+    """Returns the port's listening socket from another process of this user, or None."""
+    for number in range(_MOST_SHARERS):
+        with suppress(OSError), call_local(_sharer_socket_name(port, number), _SHARER_TIMEOUT) as sharer:
             return receive_socket(sharer)[0]
     return None
 
@@ -211,7 +230,10 @@ def _borrow(port: int) -> socket.socket | None:
 
 
 class DataPort(NamedTuple):
-    """Callers connect to one of `hosts` at `port`, or of `inner_hosts` at `inner_port`, and send `prefix` first."""
+    """The data listener's address behind a shared port.
+
+    Callers connect to one of `hosts` at `port`, or of `inner_hosts` at `inner_port`, and send `prefix` first.
+    """
 
     hosts: list[str]
     port: int

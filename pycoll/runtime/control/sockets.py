@@ -16,7 +16,10 @@ _UNASSIGNED = range(61000, 65000)  # Linux hands out ports up to 60999 by defaul
 
 
 def is_loopback(host: str) -> bool:
-    """By its spelling alone: a machine's own name may resolve to a loopback address there, and nowhere else."""
+    """Whether a host is a loopback address, judged by its spelling alone.
+
+    A machine's own name may resolve to a loopback address there, and nowhere else.
+    """
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -24,7 +27,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_near(connected: socket.socket) -> bool:
-    """Whether its packets stay on this machine. Raises OSError."""
+    """Whether a socket's packets stay on this machine. Raises OSError."""
     if connected.family == socket.AF_UNIX:
         return True
     host = connected.getpeername()[0]
@@ -32,7 +35,7 @@ def is_near(connected: socket.socket) -> bool:
 
 
 def bind(host: str = "", port: int = 0) -> socket.socket:
-    """A TCP socket that does not listen yet. host: a numeric address; "" is all interfaces. Raises OSError."""
+    """Returns a TCP socket that does not listen yet. host: a numeric address; "" is all interfaces. Raises OSError."""
     dual = not host and socket.has_dualstack_ipv6()
     with ExitStack() as failure:
         bound = failure.enter_context(socket.socket(socket.AF_INET6 if dual or ":" in host else socket.AF_INET))
@@ -46,7 +49,7 @@ def bind(host: str = "", port: int = 0) -> socket.socket:
 
 
 def bind_each(hosts: Sequence[str]) -> list[socket.socket]:
-    """As bind(), with one ephemeral port at all hosts. Those that cannot be bound are left out, unless all are."""
+    """Binds one ephemeral port at all hosts. Hosts that cannot be bound are left out, and if all fail it raises."""
     for _ in range(_PORT_ATTEMPTS):
         bound: list[socket.socket] = []
         failures: list[OSError] = []
@@ -63,7 +66,7 @@ def bind_each(hosts: Sequence[str]) -> list[socket.socket]:
 
 
 def bind_local(name: str) -> socket.socket:
-    """A Unix socket in the abstract namespace, whose name goes when the process does. Raises OSError."""
+    """Returns a Unix socket in the abstract namespace, whose name goes when the process does. Raises OSError."""
     with ExitStack() as failure:
         bound = failure.enter_context(socket.socket(socket.AF_UNIX))
         bound.bind(f"\0{name}")
@@ -72,8 +75,9 @@ def bind_local(name: str) -> socket.socket:
 
 
 def free_port() -> int:
-    """A port that the kernel gives to nobody else for a minute. Its listener needs SO_REUSEADDR, which bind() sets.
+    """Returns a port that the kernel gives to nobody else for a minute.
 
+    Its listener needs SO_REUSEADDR, which bind() sets.
     A connection in TIME_WAIT holds it, so there is nothing to close, and any process can be that listener.
     """
     with bind() as probe:
@@ -87,7 +91,7 @@ def free_port() -> int:
 
 
 def master_port(host: str) -> int:
-    """A port for a job at `host`. It cannot be held, since the job's program may bind it without SO_REUSEADDR.
+    """Returns a port for a job at `host`. It cannot be held, since the job's program may bind it without SO_REUSEADDR.
 
     So where no firewall matters, it is above the ephemeral ports, and differs between launchers that run together.
     """
@@ -112,17 +116,17 @@ def is_own(host: str) -> bool:
 
 
 def key_socket_of(port: int, inner: str = "") -> str:
-    """The name of the Unix socket at which the user of a job gets the key of that TCP port, or of a listener there."""
+    """Returns the name of the Unix socket that gives a job's user the key of a TCP port, or of an inner listener."""
     return f"pycoll-key-{port}" + f"-{inner}" * bool(inner)
 
 
 def inner_socket_of(port: int, inner: str) -> str:
-    """The name of the Unix socket at which an inner listener takes the callers of a shared port."""
+    """Returns the name of the Unix socket at which an inner listener takes the callers of a shared port."""
     return f"pycoll-port-{port}-{inner}"
 
 
 def call_local(name: str, seconds: float) -> socket.socket:
-    """Connected to a Unix socket of this user. seconds: its timeout. Raises OSError."""
+    """Connects to an abstract Unix socket of this user. seconds: its timeout. Raises OSError."""
     with ExitStack() as failure:
         local = failure.enter_context(socket.socket(socket.AF_UNIX))
         local.settimeout(seconds)
@@ -134,12 +138,12 @@ def call_local(name: str, seconds: float) -> socket.socket:
 
 
 def send_socket(local: socket.socket, passed: socket.socket, head: bytes = b"") -> None:
-    """Over a Unix socket, with the few bytes that were read from it. Raises OSError."""
+    """Passes a socket over a Unix socket, with the few bytes that were read from it. Raises OSError."""
     socket.send_fds(local, [b"+" + head], [passed.fileno()])
 
 
 def receive_socket(local: socket.socket) -> tuple[socket.socket, bytes]:
-    """What send_socket() has sent. Raises OSError."""
+    """Returns the socket and the bytes that send_socket() has sent. Raises OSError."""
     data, extras, _, _ = local.recvmsg(64, socket.CMSG_LEN(4), socket.MSG_CMSG_CLOEXEC)
     if data and not extras:  # The kernel drops a descriptor for which there is no room.
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
@@ -164,5 +168,5 @@ def allow_descriptors(more: int) -> int:
 
 
 def user_of(connected: socket.socket) -> int:
-    """Of the process at the other end of a Unix socket."""
+    """Returns the user id of the process at the other end of a Unix socket."""
     return struct.unpack("3I", connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[1]

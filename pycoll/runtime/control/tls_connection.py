@@ -23,7 +23,7 @@ from .tls_stream import TlsFailed, TlsStream
 _INTRODUCTION = struct.Struct("!II32s")
 _LENGTH = struct.Struct("!I")
 _REFUSAL = 1 << 31
-_READ = 1 << 16  # bytes at a time
+_READ_BYTES = 1 << 16  # bytes at a time
 
 
 class NeedsCertificate(Denied):
@@ -43,7 +43,7 @@ class TlsConnection(Connection):
         return self._tls
 
     def close(self) -> None:
-        with self._sending:
+        with self._send_lock:
             if self._tls:
                 self._tls.detach()
             self.socket.close()
@@ -60,7 +60,8 @@ class TlsConnection(Connection):
             if not self._shake_hands():
                 return False
             self._check_callee()
-            with suppress(BrokenPipeError, ConnectionResetError):  # Its alert says why, and is still there to be read.
+            # The peer's TLS alert gives the reason, and can still be read.
+            with suppress(BrokenPipeError, ConnectionResetError):
                 self.stream.sendall(self._introduction)
         self.fill()
         return self.message() is not None
@@ -83,10 +84,10 @@ class TlsConnection(Connection):
         return True
 
     def _check_callee(self) -> None:
-        """Raises OSError if TLS's proof is not enough. All holders of a key are equal."""
+        """Raises OSError if the callee is not acceptable after the handshake. Here, every holder of the key is."""
 
     def _check_caller(self) -> None:
-        """As _check_callee()."""
+        """Raises OSError if the caller is not acceptable after the handshake. Here, every holder of the key is."""
 
     def _accept_tls(self) -> bool:
         if self._tls is None:
@@ -106,7 +107,7 @@ class TlsConnection(Connection):
         return self._is_established or self._shake_hands()
 
     def _shake_hands(self) -> bool:
-        with self._failures():
+        with self._translating_tls_errors():
             self._is_established = self.stream.shake_hands()
         return self._is_established
 
@@ -120,7 +121,7 @@ class TlsConnection(Connection):
         raise (NeedsCertificate if reason == "certificates" else Denied)(sentence) from None
 
     @contextmanager
-    def _failures(self) -> Iterator[None]:
+    def _translating_tls_errors(self) -> Iterator[None]:
         try:
             yield
         except TlsFailed as failure:
@@ -132,13 +133,13 @@ class TlsConnection(Connection):
     def sign(self, payload: bytes | memoryview) -> bytes:
         return _LENGTH.pack(len(payload))
 
-    def fill(self, most: int = _READ) -> None:
-        """All that has come, since a selector does not see what TLS holds. It does not wait."""
-        view, before = memoryview(bytearray(_READ)), len(self._buffer)
-        with self._failures():
+    def fill(self, most: int = _READ_BYTES) -> None:
+        """Reads all available bytes without blocking, since a selector does not see what TLS has buffered."""
+        view, before = memoryview(bytearray(_READ_BYTES)), len(self._buffer)
+        with self._translating_tls_errors():
             while count := self.stream.read_into(view):
                 self._buffer += view[:count]
-                if count < _READ or len(self._buffer) > 2 * (self.most_bytes + _READ):
+                if count < _READ_BYTES or len(self._buffer) > 2 * (self.most_bytes + _READ_BYTES):
                     return
         if count == 0 and len(self._buffer) == before:
             self._append(b"")
@@ -147,7 +148,7 @@ class TlsConnection(Connection):
         if len(self._buffer) < _LENGTH.size:
             return None
         (word,) = _LENGTH.unpack_from(self._buffer)
-        length = self._checked(word & ~_REFUSAL)
+        length = self._checked_length(word & ~_REFUSAL)
         if len(self._buffer) < _LENGTH.size + length:
             return None
         del self._buffer[: _LENGTH.size]

@@ -8,11 +8,11 @@ from typing import Any
 
 from ... import _core
 
-_PIECE = 256 << 10  # bytes of one call, which holds the GIL
+_CHUNK_BYTES = 256 << 10  # the most bytes in one call into the core, which holds the GIL
 
 
 class TlsFailed(ConnectionError):
-    """reason: as csrc/transport/tcp/socket/tls.h has them."""
+    """A TLS failure. reason: one of the codes in csrc/transport/tcp/socket/tls.h."""
 
     def __init__(self, reason: str, sentence: str) -> None:
         super().__init__(sentence)
@@ -20,22 +20,28 @@ class TlsFailed(ConnectionError):
 
 
 class TlsStream:
-    """side: "caller" or "callee". head: what has been read from the socket already. Methods raise OSError."""
+    """A TLS session with the interface of a socket.
+
+    side: "caller" or "callee". head: what has been read from the socket already. Methods raise OSError.
+    """
 
     def __init__(self, connected: socket.socket, context: Any, side: str, head: bytes = b"") -> None:
         self._socket, self._tls = connected, _core.Tls(context, side, connected.fileno(), head)
         self.certificate, self.detach = self._tls.certificate, self._tls.detach
 
     def shake_hands(self) -> bool:
-        """It does not wait; true once it has ended."""
-        return self._explained(self._tls.shake_hands)
+        """Advances the handshake without blocking, and returns True once it is complete."""
+        return self._call_tls(self._tls.shake_hands)
 
     def read_into(self, view: memoryview) -> int | None:
-        """It does not wait; None if nothing has come. If it is short, no more has."""
-        return self._explained(self._tls.read_into, view)
+        """Reads without blocking, and returns the count, or None if no data are there.
+
+        A short read drains the stream.
+        """
+        return self._call_tls(self._tls.read_into, view)
 
     def recv_into(self, view: memoryview) -> int:
-        while (count := self.read_into(view[:_PIECE])) is None:
+        while (count := self.read_into(view[:_CHUNK_BYTES])) is None:
             self._wait(select.POLLIN)
         return count
 
@@ -44,8 +50,8 @@ class TlsStream:
         return bytes(view[: self.recv_into(view)])
 
     def send(self, data: bytes | memoryview) -> int:
-        """What it has not taken must begin the next call."""
-        while (count := self._explained(self._tls.write, memoryview(data)[:_PIECE])) is None:
+        """Sends some bytes and returns their count. The next call must begin with the bytes that were not sent."""
+        while (count := self._call_tls(self._tls.write, memoryview(data)[:_CHUNK_BYTES])) is None:
             self._wait(select.POLLOUT)
         return count
 
@@ -69,9 +75,9 @@ class TlsStream:
         if not waiting.poll(None if seconds is None else min(1e3 * seconds, 2**31 - 1)):
             raise TimeoutError("timed out")
 
-    def _explained[T](self, call: Callable[..., T], *given: Any) -> T:
+    def _call_tls[T](self, call: Callable[..., T], *arguments: Any) -> T:
         try:
-            return call(*given)
+            return call(*arguments)
         except TimeoutError as error:
             # The kernel has ended the connection, and TLS repeats that error. Callers retry after a TimeoutError.
             raise ConnectionAbortedError(*error.args) from None

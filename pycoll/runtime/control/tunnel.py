@@ -16,34 +16,38 @@ from .dial import resolve
 from .proxy_tls import through_tls
 from .proxy_url import ProxyUrl, address_of
 
-_LOGIN = "it wants a valid user name and password, as in SCHEME://USER:PASSWORD@HOST:PORT"
-_REFUSALS = {401: _LOGIN, 403: "it does not allow CONNECT to this host and port; many allow only port 443", 407: _LOGIN}
+_LOGIN_ADVICE = "it wants a valid user name and password, as in SCHEME://USER:PASSWORD@HOST:PORT"
+_REFUSALS = {
+    401: _LOGIN_ADVICE,
+    403: "it does not allow CONNECT to this host and port; many allow only port 443",
+    407: _LOGIN_ADVICE,
+}
 _NOT_ALLOWED = 2  # a reply of SOCKS 5
 
 
 class TunnelRefused(ConnectionError):
-    """The proxy refuses the login or the server's address, and another attempt would end alike."""
+    """The proxy refuses the login or the server's address, and a retry would fail in the same way."""
 
 
-def open_tunnel(proxy: ProxyUrl, host: str, port: int, until: float, connected: socket.socket) -> socket.socket:
-    """A socket that leads to the host, from one that is connected to the proxy. Raises OSError and ValueError.
+def open_tunnel(proxy: ProxyUrl, host: str, port: int, deadline: float, connected: socket.socket) -> socket.socket:
+    """Returns a socket that leads to the host, given one that is connected to the proxy. Raises OSError and ValueError.
 
-    until: of time.monotonic().
+    deadline: a time.monotonic().
     """
     with ExitStack() as failure:
         if proxy.scheme == "https":
-            connected = failure.enter_context(through_tls(connected, proxy.host, _seconds_until(until)))
+            connected = failure.enter_context(through_tls(connected, proxy.host, _seconds_until(deadline)))
         if proxy.scheme in ("socks4", "socks5"):  # The library's own lookup has no deadline.
-            host = min(resolve(address_of(host, port), until), key=lambda each: ":" in each)
-        with _DeadlineSocket(connected, until) as stream:
-            (_ask_socks if proxy.scheme.startswith("socks") else _ask_http)(stream, proxy, host, port)
+            host = min(resolve(address_of(host, port), deadline), key=lambda each: ":" in each)
+        with _DeadlineSocket(connected, deadline) as stream:
+            (_connect_by_socks if proxy.scheme.startswith("socks") else _connect_by_http)(stream, proxy, host, port)
         connected.setblocking(False)
         failure.pop_all()
     return connected
 
 
-def _ask_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
-    """Not with python-socks, which takes the first packet for the whole response.
+def _connect_by_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
+    """Sends an HTTP CONNECT. It avoids python-socks, which takes the first packet for the whole response.
 
     Errors leave out the proxy's own text, because it may quote the credentials.
     """
@@ -64,7 +68,7 @@ def _ask_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> N
         raise ConnectionError(f"HTTP {status}: it {'cannot reach the server' if status >= 500 else 'refuses CONNECT'}")
 
 
-def _ask_socks(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
+def _connect_by_socks(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
     kind = ProxyType.SOCKS4 if proxy.scheme.startswith("socks4") else ProxyType.SOCKS5
     login = (_Verbatim(proxy.user), _Verbatim(proxy.password)) if proxy.user or proxy.password else ()
     connected = SimpleNamespace(connect=lambda **_: stream)  # in place of the previous proxy of a chain
@@ -88,23 +92,23 @@ class _Verbatim(bytes):
 
 
 class _DeadlineSocket(socket.socket):
-    """A duplicate of a socket whose reads all end at one time. With a timeout, each byte would begin it anew."""
+    """A duplicate of a socket whose reads share one deadline. A plain timeout would restart with each byte."""
 
-    def __init__(self, connected: socket.socket, until: float) -> None:
-        seconds, self._until = _seconds_until(until), until
+    def __init__(self, connected: socket.socket, deadline: float) -> None:
+        seconds, self._deadline = _seconds_until(deadline), deadline
         super().__init__(fileno=os.dup(connected.fileno()))
         self.settimeout(seconds)
 
     def recv(self, *arguments: Any) -> bytes:
-        self.settimeout(_seconds_until(self._until))
+        self.settimeout(_seconds_until(self._deadline))
         return super().recv(*arguments)
 
     def recv_into(self, *arguments: Any, **options: Any) -> int:
-        self.settimeout(_seconds_until(self._until))
+        self.settimeout(_seconds_until(self._deadline))
         return super().recv_into(*arguments, **options)
 
 
-def _seconds_until(until: float) -> float:
-    if (seconds := until - time.monotonic()) <= 0:
+def _seconds_until(deadline: float) -> float:
+    if (seconds := deadline - time.monotonic()) <= 0:
         raise TimeoutError("timed out")
     return seconds

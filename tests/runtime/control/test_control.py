@@ -162,7 +162,7 @@ def test_strangers_take_few_descriptors_and_no_thread(echo, said, caplog):
 
 
 def test_a_silent_caller_is_dropped(echo, monkeypatch):
-    monkeypatch.setattr(server, "PATIENCE", 0.1)
+    monkeypatch.setattr(server, "PEER_TIMEOUT", 0.1)
     with socket.create_connection(echo.place) as slow:
         slow.sendall(b"pyc")
         assert is_closed(slow)
@@ -185,7 +185,7 @@ def asks_without_reading(port, key=KEY):
 
 def test_a_caller_that_takes_no_reply_holds_up_nobody(echo, monkeypatch):
     with long_replies() as listener:
-        monkeypatch.setattr(server, "PATIENCE", NEVER)
+        monkeypatch.setattr(server, "PEER_TIMEOUT", NEVER)
         with asks_without_reading(listener.port) as slow:
             assert echo.echoes()
             assert slow.receive(30) == LONG
@@ -196,7 +196,7 @@ def test_a_caller_that_takes_no_reply_holds_up_nobody(echo, monkeypatch):
 @pytest.mark.parametrize("why", ["is late", "asks again"])
 def test_a_caller_that_takes_no_reply_is_dropped(why, monkeypatch):
     def answer(caller, *_):
-        monkeypatch.setattr(server, "PATIENCE", 0 if why == "is late" else NEVER)
+        monkeypatch.setattr(server, "PEER_TIMEOUT", 0 if why == "is late" else NEVER)
         server.reply(caller, LONG)
 
     ended = []
@@ -241,7 +241,7 @@ def monitor_with(answer):
 
 def test_a_monitor_answers_while_one_caller_takes_no_reply(monkeypatch):
     with monitor_with(lambda *_: LONG) as monitor, closing(Client()) as client:
-        monkeypatch.setattr(server, "PATIENCE", NEVER)
+        monkeypatch.setattr(server, "PEER_TIMEOUT", NEVER)
         with asks_without_reading(monitor.address.port, monitor.address.key) as slow:
             assert client.ask([monitor.address], b"hello", 30)
             assert slow.receive(30) == LONG

@@ -99,7 +99,7 @@ def test_the_first_free_port_is_taken_and_none_of_another_program() -> None:
     def body(_: pycoll.Communicator) -> None:
         with socket.create_server(("", 0)) as other:
             taken = other.getsockname()[1]
-            pycoll.runtime.control.shared_port._PATIENCE = 0
+            pycoll.runtime.control.shared_port._OPEN_TIMEOUT = 0
             with pytest.raises(pycoll.TransportError, match=f"cannot listen on port {taken}: Address already in use"):
                 shared_port(PortSettings(range(taken, taken + 1)))
             shared = shared_port(PortSettings(range(taken, min(taken + 50, 65536)), "localhost", -1000))
@@ -125,7 +125,7 @@ def test_strangers_are_closed_and_few_are_kept() -> None:
         ports = one_port()
         place = "127.0.0.1", ports.ports[0]
         listener_of(ports, "a")
-        server.PATIENCE, server._MOST_SILENT = 1000, 4
+        server.PEER_TIMEOUT, server._MOST_SILENT = 1000, 4
         with ExitStack() as stack:
             callers = []
             for said in (

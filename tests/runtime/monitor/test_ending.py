@@ -69,11 +69,11 @@ def test_the_collector_acknowledges_a_report_before_it_ends(tmp_path):
 
         def note(caller, request, body):
             requests.append(request + " after writing" * bool(written))
-            job.monitors[0]._take(caller, request, body)
+            job.monitors[0]._enqueue(caller, request, body)
 
         job, written, requests = Job(2, TraceSettings(timeline=tmp_path / "t.json")), noted_writes(), []
         job.before_reply, job.monitors[0]._local.handler = hold_back, note
-        ending._OTHERS = DEADLINE
+        ending._PEER_EXIT_SECONDS = DEADLINE
         job.end_together()
         assert written == [[0, 1]]
 
@@ -82,7 +82,7 @@ def test_the_collector_acknowledges_a_report_before_it_ends(tmp_path):
 
 def test_a_rank_that_is_slow_to_answer_is_not_taken_for_gone(tmp_path):
     def body():
-        ending._REACH, ending._OTHERS, written = 0, DEADLINE, noted_writes()
+        ending._PING_SECONDS, ending._PEER_EXIT_SECONDS, written = 0, DEADLINE, noted_writes()
         Job(3, TraceSettings(timeline=tmp_path / "t.json")).end_together()
         assert written == [[0, 1, 2]]
 
@@ -91,7 +91,7 @@ def test_a_rank_that_is_slow_to_answer_is_not_taken_for_gone(tmp_path):
 
 def test_a_rank_does_not_end_while_its_report_is_being_fetched(tmp_path):
     def body():
-        server.PATIENCE = NEVER
+        server.PEER_TIMEOUT = NEVER
         job = Job(1, TraceSettings(timeline=tmp_path / "t.json"), place="longer than a socket holds" * 100_000)
         with closing(Client()) as collector:
             assert collector.ask([job.addresses[0]], b"hello", DEADLINE)
