@@ -1,1 +1,1 @@
-"""From processes to a group: the rendezvous, the roster, the shared segment and the TCP link."""
+"""Forms a group out of processes: the rendezvous, the roster, the shared segment and the TCP link."""

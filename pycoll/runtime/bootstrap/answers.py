@@ -1,4 +1,4 @@
-"""What goes to rank 0 in a round of a rendezvous, and what it answers. See docs/wire.md."""
+"""The messages of one rendezvous round: the ranks' records and rank 0's answer. See docs/wire.md."""
 
 import struct
 import zlib
@@ -10,20 +10,23 @@ from ... import errors
 from ...errors import Error, TransportError
 from ..control.connection import Connection
 
-AGAIN = b"~"  # the answer to a rank of another job, which may have the port next
-HEARD = b"="  # before the first answer; without it, a connection that ends was to a job that had no use for it
-PARENT = b"^"  # in place of HEARD; the rank that is to be called follows
+AGAIN = b"~"  # Tells a rank of another job to retry, since its job may get the port next.
+HEARD = b"="  # Acknowledges a rank. A connection that ends before this was to a job that did not want the rank.
+PARENT = b"^"  # Replaces HEARD, and is followed by the parent that the rank must connect to.
 _ALL = b"+"
 _RECORD = struct.Struct("!II")  # a rank, and the number of its bytes
 
 
-def pack_record(rank: int, mine: bytes) -> bytes:
-    """Those of a subtree are joined, in any order."""
-    return _RECORD.pack(rank, len(mine)) + mine
+def pack_record(rank: int, data: bytes) -> bytes:
+    """Returns one rank's bytes behind a header. The records of a subtree are concatenated in any order."""
+    return _RECORD.pack(rank, len(data)) + data
 
 
 def in_order(records: bytes, size: int) -> list[bytes]:
-    """Every rank's bytes. Raises TransportError if a rank has dropped out of the tree."""
+    """Returns every rank's bytes from concatenated records, in rank order.
+
+    Raises TransportError if a rank has dropped out of the tree.
+    """
     found, offset = {}, 0
     while offset < len(records):
         rank, count = _RECORD.unpack_from(records, offset)
@@ -36,13 +39,13 @@ def in_order(records: bytes, size: int) -> list[bytes]:
 
 
 def pack_all(everything: Sequence[bytes]) -> bytes:
-    """The answer that has every rank's bytes."""
+    """Returns rank 0's answer, which holds every rank's bytes."""
     counts = struct.pack(f"!{len(everything)}I", *map(len, everything))
     return _ALL + zlib.compress(counts + b"".join(everything), 1)
 
 
 def unpack_all(answer: bytes, size: int) -> list[bytes]:
-    """Raises the error that the answer has in place of every rank's bytes."""
+    """Returns every rank's bytes from rank 0's answer, or raises the error that the answer holds instead."""
     if not answer.startswith(_ALL):
         raise error_in(answer)
     everything = zlib.decompress(answer[1:])
@@ -57,8 +60,8 @@ def pack_error(error: Error) -> bytes:
 
 
 def error_in(answer: bytes) -> Error:
-    name, _, sentence = answer[1:].decode().partition(" ")
-    return getattr(errors, name, TransportError)(sentence)
+    name, _, message = answer[1:].decode().partition(" ")
+    return getattr(errors, name, TransportError)(message)
 
 
 def has_ended(rank: int) -> TransportError:
@@ -66,7 +69,7 @@ def has_ended(rank: int) -> TransportError:
 
 
 def send_to(connections: Iterable[Connection], answer: bytes, seconds: float = 1) -> None:
-    """Whoever has ended is noticed when its connection is read."""
+    """Sends the answer on each connection. Errors are ignored, since the next read detects a closed connection."""
     for connection in connections:
         with suppress(OSError):
             connection.send(answer, seconds)

@@ -1,4 +1,4 @@
-"""Which of the processes that come to rank 0 are ranks of its job, and not of another one with the same address.
+"""Decides which processes that connect to rank 0 belong to its job, and not to another job with the same address.
 
 A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
 Unsure ones count only if no sign of a second job appears within a few seconds, if their command lines are numbered
@@ -21,12 +21,12 @@ from ..control.requests import REQUESTS
 from ..environment.job import Job
 from . import command_line, process_tree
 
-DOUBT = 3.0  # seconds in which a second job may show itself, or end
+DOUBT = 3.0  # seconds to wait for a second job to appear, or to end
 _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
 
 
 class Identity(NamedTuple):
-    """What a process says of its job. All strings are fingerprints, and `job` is "" if it has no id.
+    """The facts by which a process identifies its job. All strings are fingerprints, and `job` is "" if it has no id.
 
     as_first: the commands that rank 0 may have, if numbers in this one stand for the rank.
     has_rank_argument: it has its rank from its command line.
@@ -58,7 +58,10 @@ class Identity(NamedTuple):
         )
 
     def pack(self) -> bytes:
-        """Fits the request "identify". Without its last guesses in `as_first` a rank is at worst an unsure one."""
+        """Serializes the identity within the size limit of the request "identify".
+
+        Guesses in `as_first` that do not fit are dropped, which at worst makes the rank an unsure one.
+        """
         room = REQUESTS["rendezvous"]["identify"].most_bytes - len(json.dumps(self._replace(as_first=())))
         fitting = room // len(f'"{_fingerprint("any")}", ')
         return json.dumps(self._replace(as_first=self.as_first[:fitting])).encode()
@@ -84,24 +87,24 @@ def _fingerprint(fact: str) -> str:
 
 
 class Applicants:
-    """Those who wait for the first round's answer. doubt: seconds, as DOUBT."""
+    """The processes that wait for rank 0's answer in the first round. doubt: seconds, as for DOUBT."""
 
     def __init__(self, job: Job, own: Identity, doubt: float) -> None:
-        self._job, self._own, self._doubt = job, own, doubt
+        self._job, self._own, self._doubt_seconds = job, own, doubt
         self.waiting: dict[Connection, Identity] = {}
-        self._sure: dict[int, Connection] = {}  # by rank, as is the next
+        self._sure: dict[int, Connection] = {}  # This and the next are indexed by rank.
         self._unsure: dict[int, Connection] = {}
-        self._rivals: list[Identity] = []  # other ranks 0
-        self._contest = ""  # the first sign of a second job
-        self._since = 0.0  # of that sign; before it, of the last unsure arrival
+        self._rivals: list[Identity] = []  # other processes that claim to be rank 0
+        self._conflict = ""  # the first sign of a second job
+        self._doubt_start = 0.0  # the time of that sign, or else of the last unsure arrival
 
     @property
     def ranks(self) -> dict[int, Connection]:
-        """Those that count so far."""
-        return self._sure if self._contest else self._sure | self._unsure
+        """The connections that count as this job's ranks so far, by rank."""
+        return self._sure if self._conflict else self._sure | self._unsure
 
     def add(self, connection: Connection, identity: Identity) -> None:
-        """Raises TransportError if the job's own ranks contradict each other."""
+        """Registers a process. Raises TransportError if the job's own ranks contradict each other."""
         rank, sure = connection.rank, self._own.matches(identity)
         self.waiting[connection], peers, conflict = identity, self._sure if sure else self._unsure, ""
         if rank == self._job.root:
@@ -117,30 +120,30 @@ class Applicants:
             if sure and rank in peers:
                 raise TransportError(f"init: {conflict}: {self._advice()}")
             peers[rank] = connection
-        if not self._contest and (conflict or not sure):
-            self._contest, self._since = conflict, time.monotonic()
+        if not self._conflict and (conflict or not sure):
+            self._conflict, self._doubt_start = conflict, time.monotonic()
 
     def remove(self, connection: Connection) -> bool:
-        """One has ended. True if it counted as a rank."""
+        """Forgets a connection that has ended. Returns True if it counted as a rank."""
         self.waiting.pop(connection, None)
         return self.counts(connection)
 
     def counts(self, connection: Connection) -> bool:
-        """Whether it is one of `ranks`."""
-        return self.is_sure(connection) or (not self._contest and self._unsure.get(connection.rank) is connection)
+        """Whether the connection is one of `ranks`."""
+        return self.is_sure(connection) or (not self._conflict and self._unsure.get(connection.rank) is connection)
 
     def is_sure(self, connection: Connection) -> bool:
         return self._sure.get(connection.rank) is connection
 
     def are_complete(self) -> bool:
-        """Whether `ranks` are the job. Raises TransportError if it cannot be told whose they are."""
-        settled = time.monotonic() > self._since + self._doubt
+        """Whether all ranks of the job have arrived. Raises TransportError if two jobs cannot be told apart."""
+        settled = time.monotonic() > self._doubt_start + self._doubt_seconds
         twin = any(self._own.matches(rival) for rival in self._rivals)
         if not twin and len(self._sure) == self._job.size - 1:
             return True
-        if self._contest and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
-            raise TransportError(f"init: {self._contest}: {self._advice()}")
-        if self._contest or len(self._sure) + len(self._unsure) < self._job.size - 1:
+        if self._conflict and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
+            raise TransportError(f"init: {self._conflict}: {self._advice()}")
+        if self._conflict or len(self._sure) + len(self._unsure) < self._job.size - 1:
             return False
         if self._are_numbered() or self._have_one_launcher():
             return True
@@ -154,7 +157,10 @@ class Applicants:
         return True
 
     def _are_numbered(self) -> bool:
-        """Commands that end in 0 and 1 may be two jobs with those seeds. Two jobs do not explain a third command."""
+        """Whether the unsure ranks' commands differ from rank 0's only by their rank numbers.
+
+        Commands that end in 0 and 1 may be two jobs with those seeds, but two jobs do not explain a third command.
+        """
         unsure = [self.waiting.get(connection) for connection in self._unsure.values()]
         numbered = [each for each in unsure if each and self._own.is_first_of(each)]
         if len(numbered) < len(unsure):

@@ -1,4 +1,4 @@
-"""Ranks that MPI's launcher has started, before MPI can tell anything: who has come to init(), and a deadline."""
+"""Tracks which ranks of an MPI launcher have reached init(), and enforces a deadline while MPI is starting."""
 
 import functools
 import hashlib
@@ -17,8 +17,8 @@ from ...errors import PeerFailed, Timeout
 from ..control.sockets import bind_local
 from ..environment import launcher
 
-_PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
-_LOOK = 0.25  # seconds between two looks at who has died
+_WARNING_INTERVAL = 10.0  # seconds between two warnings about ranks that have not come
+_POLL_INTERVAL = 0.25  # seconds between two checks for dead ranks
 
 
 class Arrivals:
@@ -28,17 +28,17 @@ class Arrivals:
     """
 
     def __init__(self, rank: int, size: int, here: int, job: str) -> None:
-        """rank of size; `here` of them are on this host; job: a name that no other job has."""
+        """Announces this rank. here: the number of ranks on this host. job: a name that no other job has."""
         self.rank, self.size = rank, size
         # A socket's name has at most 107 bytes, and the job's may be a long path.
-        self._here, self._prefix = here, f"pycoll/{hashlib.sha256(os.fsencode(job)).hexdigest()[:32]}/"
+        self._local_size, self._prefix = here, f"pycoll/{hashlib.sha256(os.fsencode(job)).hexdigest()[:32]}/"
         self._sockets: list[socket.socket] = []
-        self._show(str(rank))
+        self._publish(str(rank))
 
     @staticmethod
-    @functools.cache  # a second init() finds the same names
+    @functools.cache  # A second init() must reuse the same socket names.
     def from_environment() -> Arrivals | None:
-        """None where the launcher does not say who is who."""
+        """Returns this rank's Arrivals, or None if the launcher's variables do not identify the job and the rank."""
         env = os.environ
         job = env.get("PYCOLL_RUN_DIR") or env.get("PMIX_NAMESPACE")
         rank = env.get("OMPI_COMM_WORLD_RANK") or env.get("PMI_RANK") or env.get("PMIX_RANK")
@@ -49,12 +49,12 @@ class Arrivals:
         try:
             return Arrivals(int(rank), int(size), int(here), job)
         except OSError, ValueError:
-            return None  # no such sockets, or out of descriptors: a deadline without names
+            return None  # Without sockets or descriptors the deadline still holds, but late ranks are not named.
 
-    def _show(self, word: str) -> None:
+    def _publish(self, word: str) -> None:
         self._sockets.append(bind_local(f"{self._prefix}{word}"))
 
-    def _words(self) -> list[str]:
+    def _published_names(self) -> list[str]:
         prefix = f"@{self._prefix}"
         try:
             names = [line.split(maxsplit=7)[-1] for line in Path("/proc/net/unix").read_text().splitlines()]
@@ -63,35 +63,35 @@ class Arrivals:
         return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
 
     def present(self) -> set[int]:
-        """World ranks."""
-        return {int(word) for word in self._words() if word.isdigit()}
+        """Returns the world ranks on this host that have reached init()."""
+        return {int(word) for word in self._published_names() if word.isdigit()}
 
     def missing(self) -> str:
-        """Who has not come: "rank 2, 3", "1 of the 4 ranks on host node7", or "a rank on another host"."""
+        """Describes the late ranks: "rank 2, 3", "1 of the 4 ranks on host node7", or "a rank on another host"."""
         present = self.present()
-        if late := self._here - len(present):
-            if self._here == self.size:
+        if late := self._local_size - len(present):
+            if self._local_size == self.size:
                 return "rank " + ", ".join(str(rank) for rank in range(self.size) if rank not in present)
-            return f"{late} of the {self._here} ranks on host {socket.gethostname()}"
-        return "a rank" if self._here == self.size else "a rank on another host"
+            return f"{late} of the {self._local_size} ranks on host {socket.gethostname()}"
+        return "a rank" if self._local_size == self.size else "a rank on another host"
 
     def give_up(self, missing: str) -> None:
-        """Tells the others, before they see this process go."""
+        """Tells the other ranks who is missing, before they see this process exit."""
         # Ranks can give up at the same moment, so each takes a name of its own. A second init() finds its name taken.
         with suppress(OSError):
-            self._show(f"{self.rank} without {missing}"[:60])
-        time.sleep(2 * _LOOK)
+            self._publish(f"{self.rank} without {missing}"[:60])
+        time.sleep(2 * _POLL_INTERVAL)
 
     def given_up(self) -> str:
-        """Who was missing when another rank gave up; "" if none has."""
-        return next(filter(None, (word.partition(" without ")[2] for word in self._words())), "")
+        """Returns the ranks that were missing when another rank gave up, or "" if none has."""
+        return next(filter(None, (word.partition(" without ")[2] for word in self._published_names())), "")
 
 
 def meet[T](start: Callable[[], T], timeout: float) -> T:
-    """What `start` returns, which waits for all ranks.
+    """Runs `start`, which waits for all ranks, under a deadline, and returns its result.
 
-    Raises PeerFailed if one of this host dies meanwhile, and Timeout after `timeout` seconds; `start` is then left to
-    its thread.
+    Raises PeerFailed if a rank of this host dies meanwhile, and Timeout after `timeout` seconds; `start` then keeps
+    running on its thread.
     """
     arrivals = Arrivals.from_environment()
     if launcher.is_single_threaded(launcher.load_mpi()):
@@ -108,9 +108,9 @@ def meet[T](start: Callable[[], T], timeout: float) -> T:
 
     start_thread("init", run)
     log.info("init: waiting for the other ranks")
-    begin = said = time.monotonic()
+    begin = last_warning = time.monotonic()
     seen: set[int] = set()
-    while not wait([outcome], _LOOK).done:
+    while not wait([outcome], _POLL_INTERVAL).done:
         now = time.monotonic()
         if arrivals is None:
             if now - begin >= timeout:
@@ -127,7 +127,7 @@ def meet[T](start: Callable[[], T], timeout: float) -> T:
             missing = arrivals.missing()
             arrivals.give_up(missing)
             raise Timeout(f"init: {missing} did not arrive within {timeout:g} s")
-        if now - said >= _PATIENCE:
-            said = now
+        if now - last_warning >= _WARNING_INTERVAL:
+            last_warning = now
             log.warning("init: rank %d is waiting for %s", arrivals.rank, arrivals.missing())
     return outcome.result()

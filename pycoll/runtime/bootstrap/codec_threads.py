@@ -1,4 +1,4 @@
-"""How many threads a rank's codecs use: one for each core that is its own."""
+"""Chooses how many threads a rank's codecs use: one for each core that the rank does not share."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -8,19 +8,22 @@ from typing import NamedTuple
 from ... import _core
 from ..environment.cgroup import Quotas
 
-_MOST = 4  # More would mostly wait for memory.
-_fewest = _MOST  # A subgroup sees only some of a machine's ranks, so the most crowded group counts.
+_MOST_THREADS = 4  # More would mostly wait for memory.
+_fewest_cores = _MOST_THREADS  # A subgroup sees only some of a machine's ranks, so the most crowded group counts.
 
 
 class Allowance(NamedTuple):
-    """What one rank may use. cores: the mask of its affinity."""
+    """The CPU resources that one rank may use. cores: its affinity mask."""
 
     cores: int
     quotas: Quotas
 
 
 def own_cores(own: Allowance, machine: Sequence[Allowance]) -> int:
-    """Cores and CPU quotas are divided evenly among the ranks that have them. machine: its ranks, with this one."""
+    """Returns how many cores fall to this rank if cores and CPU quotas are divided evenly among their ranks.
+
+    machine: the allowances of all ranks on the machine, including this one.
+    """
     masks = Counter(each.cores for each in machine)
     cores = (core for core in range(own.cores.bit_length()) if own.cores >> core & 1)
     share = sum(Fraction(1, sum(ranks for mask, ranks in masks.items() if mask >> core & 1)) for core in cores)
@@ -29,8 +32,8 @@ def own_cores(own: Allowance, machine: Sequence[Allowance]) -> int:
 
 
 def set_codec_threads(setting: int, own: Allowance, machine: Sequence[Allowance]) -> None:
-    """Called for each new group. setting: PYCOLL_CODEC_THREADS, or 0."""
-    global _fewest
-    if _fewest > 1:
-        _fewest = min(_fewest, own_cores(own, machine))
-    _core.set_codec_threads(setting or max(_fewest, 1))
+    """Updates the number of codec threads for a new group. setting: PYCOLL_CODEC_THREADS, or 0."""
+    global _fewest_cores
+    if _fewest_cores > 1:
+        _fewest_cores = min(_fewest_cores, own_cores(own, machine))
+    _core.set_codec_threads(setting or max(_fewest_cores, 1))

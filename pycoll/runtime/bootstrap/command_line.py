@@ -1,4 +1,4 @@
-"""What a process's command line says of its job, once the numbers that stand for its rank are set aside."""
+"""Derives a job's identity from a process's command line, ignoring the numbers that stand for its rank."""
 
 import itertools
 import os
@@ -6,23 +6,26 @@ import re
 import sys
 from pathlib import Path
 
-_MOST_NUMBERS = 8  # that are tried as the rank, in every combination
+_MOST_NUMBERS = 8  # numbers that are tried as the rank, in every combination
 _FORKED = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
 
 
 def own() -> str:
-    """Without the numbers that follow the word "rank"."""
+    """Returns this process's command line without the numbers that follow the word "rank"."""
     return re.sub(r"(?i)(rank\W+)\d+", r"\1", " ".join(sys.argv))
 
 
 def as_first(command: str, rank: int) -> list[str]:
-    """What rank 0's command may be. A number that equals the rank or the local rank may stand for it, or be chance."""
+    """Returns the command lines that rank 0 may have.
+
+    A number that equals the rank or the local rank may stand for it, or may be a coincidence.
+    """
     ranks = {str(rank), os.environ.get("LOCAL_RANK", "")} - {"0", ""}
     words = re.split(r"([0-9]+)", command)
-    places = [place for place, word in enumerate(words) if word.lstrip("0") in ranks][:_MOST_NUMBERS]
+    positions = [position for position, word in enumerate(words) if word.lstrip("0") in ranks][:_MOST_NUMBERS]
     choices = [[word] for word in words]
-    for place in places:
-        choices[place].append("0" * len(words[place]) if words[place].startswith("0") else "0")
+    for position in positions:
+        choices[position].append("0" * len(words[position]) if words[position].startswith("0") else "0")
     return ["".join(each) for each in itertools.product(*choices)][1:]
 
 

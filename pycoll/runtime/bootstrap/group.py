@@ -1,4 +1,4 @@
-"""Makes a communicator out of processes: who is on which node, shared memory among them, MPI or TCP between them."""
+"""Builds a group of processes: finds their nodes, shares memory within each, and links them by MPI or TCP."""
 
 import math
 import os
@@ -34,31 +34,34 @@ from .tcp_link import Processes, boot_id, is_encrypted, join, known_links, netwo
 
 SLOW_NETWORK = 0  # It is MpiNetwork::slow.
 _MOST_OVERFLOW = 1 << 30  # bytes of a rank's messages that wait in shared memory for busy neighbours
-_FAST_MPI = 400e6  # From so many bytes a second on, only MPI's own probe can tell which protocol is the fastest.
-_BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # in a node_key(), unless it is hidden
+_FAST_MPI_RATE = 400e6  # Above this rate in bytes a second, only the MPI probe can find the fastest protocol.
+_BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # matches the boot id in a node_key()
 
 
 @dataclass(frozen=True)
 class Group:
-    """What _core.Communicator is made from, and what its ranks know of each other."""
+    """The transports and the roster from which a _core.Communicator is made."""
 
     node: Any
     world: Any | None
     roster: Roster
     settings: Settings
     id: str  # the same on all its ranks
-    transcript: bytes = b""  # of an encrypted job's rendezvous in clear, which its ranks have yet to compare
+    transcript: bytes = b""  # the hash of an encrypted job's plaintext rendezvous, which the ranks must still compare
     offload: Any | None = None  # _mpi.Collectives, if algo="mpi" can run
-    site_search: str = ""  # The communicator is to find its sites, in a search of this name.
+    site_search: str = ""  # If set, the communicator must search for its sites under this name.
     has_crowded_node: bool = False  # Some node has more ranks than cores. All ranks find the same.
     pair_to_probe: tuple[int, ...] = ()  # The communicator is to time the link between these two ranks.
     round_trip: float = 0.0  # The longest that the kernels have measured, in seconds. It is 0 over MPI.
-    tcp_ranks: Sequence[int] = ()  # in the roster's TCP link, if that carries the data
+    tcp_ranks: Sequence[int] = ()  # each rank's number in the TCP link, if that carries the data
     lossless: str = "off"  # the mode of the world's compression
 
 
-class _Process(NamedTuple):
-    """What a rank says of itself that differs from rank to rank. monitor: its name, port and token, or nothing."""
+class _ProcessInfo(NamedTuple):
+    """The part of a rank's self-description that differs from rank to rank.
+
+    monitor: the name, port and token of its monitor, or empty.
+    """
 
     pid: int
     started: int
@@ -69,23 +72,24 @@ class _Process(NamedTuple):
 
 
 def describe_job() -> bytes:
-    """As this rank's monitor would, for a caller on another machine. Raises LookupError if it has none."""
-    if not (watching := observer()):
+    """Returns the monitor's description of the job for a remote client. Raises LookupError without a monitor."""
+    if not (own_observer := observer()):
         raise LookupError("this rank has no monitor")
-    return watching.describe_job(is_local=False)
+    return own_observer.describe_job(is_local=False)
 
 
 def node_key() -> str:
-    """Equal for processes with one kernel, PID and IPC namespace and host name, which sharing memory requires.
+    """Returns a key that is equal for processes with the same kernel, PID and IPC namespaces, and host name.
 
-    Where /proc, or part of it, is hidden or not mounted, less is compared, and opening each other's memory tells.
+    Only such processes can share memory. If /proc is partly hidden or not mounted, the key holds fewer facts, and
+    opening each other's memory decides.
     """
-    boot = _if_shown(boot_id)
-    spaces = [_if_shown(partial(os.readlink, f"/proc/self/ns/{kind}")) for kind in ("pid", "ipc")]
+    boot = _read_if_visible(boot_id)
+    spaces = [_read_if_visible(partial(os.readlink, f"/proc/self/ns/{kind}")) for kind in ("pid", "ipc")]
     return " ".join([socket.gethostname(), boot, *spaces])
 
 
-def _if_shown(read: Callable[[], object]) -> str:
+def _read_if_visible(read: Callable[[], object]) -> str:
     try:
         return str(read()).strip()
     except FileNotFoundError, PermissionError:
@@ -95,9 +99,9 @@ def _if_shown(read: Callable[[], object]) -> str:
 def make_group(
     rendezvous: Rendezvous, settings: Settings, link: Any | None = None, extension: Extension | None = None
 ) -> Group:
-    """The group of processes that do not know each other yet. Collective over the rendezvous.
+    """Forms a group of processes that do not know each other yet. Collective over the rendezvous.
 
-    link: the _mpi.Link that has all these ranks, if MPI started them. extension: of an admission.
+    link: the _mpi.Link that has all these ranks, if MPI started them. extension: given when newcomers are admitted.
 
     Raises on every rank: InvalidArgument if settings are wrong on one, MismatchError if they differ, TransportError if
     any rank could not do its part.
@@ -112,9 +116,11 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
     guard, agreement, checked = settings.key.guard, KeyAgreement(settings.key), None
     if rendezvous.size > 1 and not rendezvous.proves_key:
         rendezvous = checked = CheckedRendezvous(rendezvous)
-    watching = None if settings.refusal else observer(settings.trace)
+    own_observer = None if settings.refusal else observer(settings.trace)
     tcp_links = known_links(settings.key)  # This keeps them open until join() has chosen one.
-    facts, processes = _gather_facts(rendezvous, settings, link, tcp_links, agreement, watching and watching.card())
+    facts, processes = _gather_facts(
+        rendezvous, settings, link, tcp_links, agreement, own_observer and own_observer.card()
+    )
     numbers = list(map(rendezvous.world_rank, range(rendezvous.size)))
     sites, must_search = _sites_of(facts, is_admission=extension is not None)
     must_search = must_search and not settings.speed
@@ -140,18 +146,18 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         _warn_of_tcp(roster.why_not_mpi())
     if not (extension or settings.join):  # Newcomers have the members' key.
         agreement.finish(rendezvous, settings, facts, link if transport == "mpi" else None)
-    if watching:
+    if own_observer:
         cards = {
             number: (process.monitor[0], fact["hosts"], *process.monitor[1:], fact["clock"])
             for number, fact, process in zip(numbers, facts, processes, strict=True)
             if process.monitor
         }
-        watching.introduce(cards, len(neighbours) < len(peers), settings.key)
+        own_observer.introduce(cards, len(neighbours) < len(peers), settings.key)
     if link:
         for peer, process in zip(peers, processes, strict=True):
             is_here = peer.node == peers[rendezvous.rank].node
             link.introduce(process.mpi_rank, process.pid if is_here else 0, process.started)
-        if transport == "mpi" and settings.speed and settings.speed.rate < _FAST_MPI:
+        if transport == "mpi" and settings.speed and settings.speed.rate < _FAST_MPI_RATE:
             link.network, link.rate = SLOW_NETWORK, settings.speed.rate
         elif transport == "mpi" and rendezvous.size == link.size:
             # A host's link is measured by one of its ranks.
@@ -168,7 +174,8 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
         guard.record(
             "start", ranks=rendezvous.size, nodes=len(roster.nodes()), parties=guard.parties_in(roster.tcp_link)
         )
-    plaintext = ("nccl", "mpi") if is_encrypted(roster.tcp_link) and len(roster.nodes()) > 1 else ()  # Only by name.
+    # These unencrypted algorithms then run only if the user names them.
+    plaintext = ("nccl", "mpi") if is_encrypted(roster.tcp_link) and len(roster.nodes()) > 1 else ()
     rules = [tuple(rule) for rule in facts[0]["rules"] if rule[1] == "shm" or rule[4] not in plaintext]
     settings = replace(settings, rules=rules, warning="")
     group = connect(rendezvous, settings, roster, roster.shares_memory())
@@ -180,7 +187,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
 
 
 def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[str], bool]:
-    """Each rank's site as far as it is known, and whether to search for them."""
+    """Returns each rank's site as far as it is known, and whether a search for sites is needed."""
     named, found = [fact["site"] for fact in facts], [fact["found_site"] for fact in facts]
     # Two hosts have only one link, and processes of one network namespace have none.
     networks = {fact["network"] or fact["node"] for fact in facts}
@@ -194,13 +201,16 @@ def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[
 
 
 def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
-    """What PYCOLL_SITES says, or an earlier search has measured if any of these sites come from it."""
+    """Returns how many times faster links are inside sites, from PYCOLL_SITES or from a reused search."""
     reused = (fact["found_site"]["speedup"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
     return min(filter(None, [*reused, *(fact["site_speedup"] for fact in facts)]), default=math.inf)
 
 
 def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpeed | None:
-    """What one earlier probe has found of all these ranks. Newcomers inherit it, so that joins stay quick."""
+    """Returns the link speed if one earlier probe covered all these ranks.
+
+    Newcomers inherit it, so that joins stay quick.
+    """
     found = [fact["found_speed"] for fact in facts if fact["found_speed"]["probe"] or not is_admission]
     if not found or not found[0]["probe"] or not (is_admission or all(each == found[0] for each in found)):
         return None
@@ -214,7 +224,7 @@ def _are_in_one_site(facts: list[dict[str, Any]]) -> bool:
 
 
 def with_site_probe(group: Group) -> Group:
-    """The first group of several hosts inside a site times the link between two of them."""
+    """Returns the group, with a pair of ranks to probe if it is the first with several hosts inside one site."""
     roster = group.roster
     if not roster.outer_speed or roster.speed or len(roster.nodes()) == 1:
         return group
@@ -222,7 +232,10 @@ def with_site_probe(group: Group) -> Group:
 
 
 def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ...]:
-    """Rank 0 and the first rank of another site, or else of another host. Empty if no link divides the ranks."""
+    """Returns rank 0 and the first rank of another site, or else of another host.
+
+    Empty if no link divides the ranks.
+    """
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
     others = [rank for rank, network in enumerate(networks) if network != networks[0]]
     return (0, min(others, key=lambda rank: sites[rank] == 0)) if others and len(roster.nodes()) > 1 else ()
@@ -234,9 +247,9 @@ def _warn_of_tcp(why: str) -> None:
 
 
 def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_memory: bool) -> Group:
-    """A new group of the ranks of a roster, with its own memory and inboxes. Collective over the rendezvous.
+    """Creates a group of a roster's ranks, with its own memory and inboxes. Collective over the rendezvous.
 
-    shares_memory: as SharedSegment has it, which makes all exchanges.
+    shares_memory: passed to the SharedSegment, which carries out all exchanges.
 
     Raises TransportError on every rank if any could not do its part.
     """
@@ -262,7 +275,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         cores, is_throttled = _cores_of(neighbours, core_masks, roster)
 
         def on_node(segment: Any) -> Any:
-            """When it is dropped, the others see this rank leave."""
+            """Returns the shared-memory transport. When that is dropped, the others see this rank leave."""
             return _core.ShmTransport(segment, neighbours.index(rank), [members[other] for other in neighbours], cores)
 
         memory, world = on_node(shared.open(leave=on_node)), None
@@ -294,7 +307,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     elif link:
         is_crowded = is_throttled or len(neighbours) > cores
         round_trip, tcp_ranks = max(measurements), [tcp_rank for tcp_rank, _ in addresses]
-        # The order of some sums follows this, so it has to be what PYCOLL_LINK can repeat.
+        # The order of some sums depends on this value, so PYCOLL_LINK must be able to reproduce it.
         usual = rounded_trip(round_trip) or round_trip
         trip = roster.speed.round_trip if settings.speed and roster.speed else usual
         world = link.transport(rank, members, addresses, memory, is_crowded, trip)
@@ -319,7 +332,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
 
 
 def _cores_of(ranks: Sequence[int], core_masks: Sequence[str], roster: Roster) -> tuple[int, bool]:
-    """How many cores the ranks of a node have together, and whether a CPU quota makes them so few."""
+    """Returns how many cores a node's ranks have together, and whether a CPU quota is what limits them."""
     cores = reduce(or_, (int(mask, 16) for mask in {core_masks[rank] for rank in ranks})).bit_count()
     granted = granted_cpus(roster.peers[rank].quotas for rank in ranks)
     return (max(1, int(granted)), True) if granted < min(cores, len(ranks)) else (cores, False)
@@ -332,8 +345,11 @@ def _gather_facts(
     tcp_links: dict[str, Any],
     agreement: KeyAgreement,
     card: Any,
-) -> tuple[list[dict[str, Any]], list[_Process]]:
-    """What each rank says of itself. Most ranks of a node have one dictionary. card: of this rank's observer."""
+) -> tuple[list[dict[str, Any]], list[_ProcessInfo]]:
+    """Gathers every rank's description of itself and checks that their settings agree.
+
+    Most ranks of a node share one dictionary. card: the contact details of this rank's observer.
+    """
     node, trouble, guard = "", "", settings.key.guard
     # A newcomer leaves the verdict to the members, who then have it on record.
     if guard and not settings.join and (objection := guard.objection()):
@@ -380,24 +396,27 @@ def _gather_facts(
     if rendezvous.rank == 0:
         common |= {"rules": settings.rules, "job": secrets.token_hex(16), "first_group": journal().job}
     tcp_ranks = {name: each.rank for name, each in tcp_links.items()}
-    own = _Process(*_core.process_id(), link and link.rank, tcp_ranks, [name, port, token] if card else [])
+    own = _ProcessInfo(*_core.process_id(), link and link.rank, tcp_ranks, [name, port, token] if card else [])
     facts, processes = allgather_records(rendezvous, common, own)
-    _want_same_authority([fact["authority"] for fact in facts])
-    _want_same_settings(facts)
+    _check_same_authority([fact["authority"] for fact in facts])
+    _check_same_settings(facts)
     if troubles := [fact["trouble"] for fact in facts if fact["trouble"]]:
         raise TransportError(troubles[0])
-    return facts, list(map(_Process._make, processes))
+    return facts, list(map(_ProcessInfo._make, processes))
 
 
-def _peer(number: int, fact: dict[str, Any], process: _Process, site: str) -> Peer:
+def _peer(number: int, fact: dict[str, Any], process: _ProcessInfo, site: str) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"], process.program)
     node = f"{fact['node']} {fact['access']}"
     identity = process.pid, process.started, fact["worlds"]
     return Peer(member, fact["host"], node, process.mpi_rank, fact["devices"], fact["quotas"], identity, site)
 
 
-def _want_same_authority(authorities: list[list[list[str]]]) -> None:
-    """authorities: each rank's Credentials.fingerprints; empty for one that is not secure."""
+def _check_same_authority(authorities: list[list[list[str]]]) -> None:
+    """Raises MismatchError unless all ranks trust the same secret or CA.
+
+    authorities: each rank's Credentials.fingerprints; empty for one that is not secure.
+    """
     for other, authority in enumerate(authorities):
         if bool(authority) != bool(authorities[0]):
             secure, clear = (other, 0) if authority else (0, other)
@@ -414,7 +433,7 @@ def _want_same_authority(authorities: list[list[list[str]]]) -> None:
             )
 
 
-def _want_same_settings(facts: list[dict[str, Any]]) -> None:
+def _check_same_settings(facts: list[dict[str, Any]]) -> None:
     refused = [rank for rank, fact in enumerate(facts) if fact["refusal"]]
     if refused:
         where = f" (on rank {refused[0]})" if len(refused) < len(facts) else ""

@@ -1,4 +1,4 @@
-"""How the ranks of a new group come to one key, if neither the user nor a launcher has given them one."""
+"""Lets the ranks of a new group agree on a key, if neither the user nor a launcher has given them one."""
 
 import hashlib
 import secrets
@@ -11,7 +11,7 @@ from typing import Any
 from ...base.logger import log
 from ...base.threads import PerProcess
 from ...errors import TransportError
-from ..control.server import PATIENCE, Acceptor
+from ..control.server import PEER_TIMEOUT, Acceptor
 from ..control.sockets import bind_local, call_local
 from ..environment import launcher
 from ..environment.job_key import warn_of_short_secret
@@ -23,21 +23,25 @@ from .rendezvous import MpiRendezvous, Rendezvous
 _GIVEN = "given"  # in place of a fingerprint, which would let a weak secret be guessed
 
 #: The last key that this process agreed on. Its later groups keep it, since they share its monitor.
-_agreed: PerProcess[list[Key]] = PerProcess(lambda _: None)
+_agreed_key: PerProcess[list[Key]] = PerProcess(lambda _: None)
 
 
 class KeyAgreement:
-    """One rank's part. Its `fingerprint` goes into the group's first round, after which finish() changes `key`."""
+    """One rank's side of the key agreement.
+
+    Its `fingerprint` goes into the group's first round, after which finish() changes `key`.
+    """
 
     def __init__(self, key: Key) -> None:
         self._key = key
-        self._candidate = key if key.is_drawn else next(iter(_agreed.get(list)), Key())
+        self._candidate = key if key.is_drawn else next(iter(_agreed_key.get(list)), Key())
         self.fingerprint = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
 
     def finish(self, rendezvous: Rendezvous, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None) -> None:
-        """Collective. Raises TransportError. If the ranks are left with different keys, their link says so.
+        """Settles the job's key.
 
-        facts: what each rank has said in the first round. mpi: the _mpi.Link, if that carries the data.
+        Collective. Raises TransportError. If the ranks still have different keys, connecting their link reports that.
+        facts: what each rank has sent in the first round. mpi: the _mpi.Link, if that carries the data.
         """
         key, machines = self._key, {fact["network"] or fact["node"] for fact in facts}
         plaintext = None if key.encrypts else rendezvous
@@ -53,20 +57,24 @@ class KeyAgreement:
     def _choose(
         self, rendezvous: Rendezvous, fingerprints: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
     ) -> None:
-        """is_local: all ranks are of one user on one machine. plaintext: the ranks' channel, if it is their user's
-        choice to send the job's data over it."""
-        if self.fingerprint == _GIVEN or (rendezvous.proves_key and self._key.is_drawn):  # It may be learned by now.
+        """Adopts the key that all ranks will use.
+
+        is_local: all ranks belong to one user on one machine. plaintext: the ranks' unencrypted channel, if the user
+        has chosen to send the job's data over it.
+        """
+        # The rendezvous may have supplied the key by now.
+        if self.fingerprint == _GIVEN or (rendezvous.proves_key and self._key.is_drawn):
             return
         if self.fingerprint and set(fingerprints) == {self.fingerprint}:
             agreed = self._candidate
         elif _GIVEN not in fingerprints and is_local:
-            agreed = _from_rank_0(rendezvous)
+            agreed = _share_key_locally(rendezvous)
         elif _GIVEN not in fingerprints and plaintext:
-            agreed = _over(plaintext)
+            agreed = _share_key_over(plaintext)
         else:
             agreed = self._key if self._key.kind == "user" else user_key()
         self._key.adopt(agreed)
-        _agreed.get(list)[:] = [Key(agreed.secret, agreed.kind)]
+        _agreed_key.get(list)[:] = [Key(agreed.secret, agreed.kind)]
 
 
 @cache
@@ -81,8 +89,11 @@ def _fingerprint(key: Key) -> str:
     return key.secret and hashlib.sha256(key.secret.encode()).hexdigest()
 
 
-def _from_rank_0(rendezvous: Rendezvous) -> Key:
-    """A new key, over a Unix socket that admits only its user. Other users may be able to read the rendezvous."""
+def _share_key_locally(rendezvous: Rendezvous) -> Key:
+    """Returns a new key, which rank 0 hands out over a Unix socket that admits only its user.
+
+    Other users may be able to read the rendezvous.
+    """
     key, name, trouble = draw(), f"pycoll-key-{secrets.token_hex(8)}", ""
     if rendezvous.size == 1:
         return key
@@ -96,17 +107,17 @@ def _from_rank_0(rendezvous: Rendezvous) -> Key:
         name = rendezvous.allgather(name.encode())[0].decode()
         if rendezvous.rank:
             key.secret, trouble = "", "got no key from rank 0, wanted one user or the same PYCOLL_SECRET on all ranks"
-            with suppress(OSError), call_local(name, 4 * PATIENCE) as local:
+            with suppress(OSError), call_local(name, 4 * PEER_TIMEOUT) as local:
                 key.secret = local.recv(256).decode()
                 trouble = "" if key.secret else trouble
-        for rank, said in enumerate(rendezvous.allgather(trouble.encode())):
-            if sentence := trouble if rank == rendezvous.rank else said.decode():
-                raise TransportError(f"init: rank {rendezvous.world_rank(rank)} {sentence}")
+        for rank, reported in enumerate(rendezvous.allgather(trouble.encode())):
+            if message := trouble if rank == rendezvous.rank else reported.decode():
+                raise TransportError(f"init: rank {rendezvous.world_rank(rank)} {message}")
     return key
 
 
-def _over(plaintext: Rendezvous) -> Key:
-    """The user's key if all have the same, since that need not be sent, and else a new one of rank 0."""
+def _share_key_over(plaintext: Rendezvous) -> Key:
+    """Returns the user's key if all ranks have the same one, which need not be sent, or else a new key from rank 0."""
     own = user_key()
     if len(set(plaintext.allgather(_fingerprint(own).encode()))) == 1:
         return own

@@ -1,4 +1,4 @@
-"""How an admission numbers its newcomers in the members' link. See docs/membership-protocol.md."""
+"""Extends the members' TCP link with ranks for newcomers. See docs/membership-protocol.md."""
 
 import json
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from .rendezvous import Rendezvous
 
 
 class Layout(NamedTuple):
-    """Where the ranks of a rendezvous are in a link."""
+    """The positions of a rendezvous's ranks in a link."""
 
     job: str  # The link's key is derived from it.
     is_local: bool  # All ranks listen on the loopback interface only.
@@ -30,9 +30,9 @@ class Extension:
     name: str = ""  # Later groups find the extended link by it.
 
     def agree(self, rendezvous: Rendezvous, offered: Layout | None, all_near: bool) -> Layout | None:
-        """The layout of the extended link, or None if a new link is needed. Collective; members come first.
+        """Returns the layout of the extended link, or None if a new link is needed. Collective; members come first.
 
-        offered: with which this rank entered its link, if that still suits its settings.
+        offered: the layout with which this rank entered its link, if that still suits its settings.
         all_near: all ranks share a loopback interface.
         """
         own = self.link and [offered and [offered.job, offered.is_local], self.link.rank, self.link.size]
@@ -55,7 +55,7 @@ class Extension:
         return self.layout
 
     def abandon(self) -> None:
-        """On a member, after the attempt has failed and its group is closed."""
+        """Undoes a failed admission in a member's link, after the attempt's group has been closed."""
         if not self.layout:
             return
         for rank in self.layout.ranks:

@@ -9,10 +9,10 @@ from .rendezvous import Rendezvous
 
 
 def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any | None:
-    """The _mpi.Link that has these ranks: the world's, except where the first group has only some of its ranks.
+    """Returns the _mpi.Link of these ranks: the world's, unless the first group has only some of MPI's ranks.
 
     None if MPI cannot be loaded, or if the processes do not each have a rank of MPI. Collective over the rendezvous.
-    name: of the group.
+    name: the group's name.
     """
     if not launcher.mpi_launcher():
         return None
@@ -27,7 +27,7 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
     if not (_are_all_tasks(rendezvous, settings) if is_nested else launcher.starting_mpi()) or why_no_mpi(settings):
         return None
     mpi = launcher.load_mpi()
-    rendezvous.allgather(b"")  # This raises if a rank does not come, as MPI would not.
+    rendezvous.allgather(b"")  # Unlike MPI, this barrier raises if a rank does not arrive.
     mpi_task.mark_used()
     launcher.initialize(mpi)
     world = mpi.world()

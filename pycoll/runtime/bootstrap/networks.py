@@ -1,4 +1,4 @@
-"""Which of a host's addresses lie on the job's network: the one that the user named, or else that of the rendezvous.
+"""Finds a host's addresses on the job's network, which is the one that the user named or that of the rendezvous.
 
 Every rank announces what it knows of its own host, and then finds for each other rank where to call first. Names are
 resolved by those who call them, since a host's own name may lead elsewhere on that host, as to 127.0.1.1 on Debian.
@@ -22,29 +22,30 @@ from ..environment import variables
 from ..environment.settings import Settings
 from ..security.key import split_address
 
-_LOOKUP = 6.0  # seconds for a name; a resolver turns to its second server after five
+_LOOKUP_TIMEOUT = 6.0  # seconds for a name; a resolver turns to its second server after five
 
 
 class Announcement(NamedTuple):
-    """What a rank says of its host. All addresses are numeric."""
+    """The addresses that a rank announces for its host. All addresses are numeric."""
 
-    hosts: Sequence[str] = ()  # at which it listens
-    interfaces: int = 0  # how many the user named
-    external: Sequence[str] = ()  # of PYCOLL_ADDRESS
-    targets: Sequence[str] = ()  # at which it reaches the rendezvous
-    sources: Sequence[str] = ()  # from which it does
+    hosts: Sequence[str] = ()  # addresses at which it listens
+    interfaces: int = 0  # how many interfaces the user named
+    external: Sequence[str] = ()  # addresses from PYCOLL_ADDRESS
+    targets: Sequence[str] = ()  # destination addresses by which it reaches the rendezvous
+    sources: Sequence[str] = ()  # source addresses of those routes
 
 
 def announce(settings: Settings, names: Sequence[str], hosts: Sequence[str], external: Sequence[str]) -> Announcement:
-    """names: as Rendezvous.hosts."""
+    """Returns this rank's announcement. names: the rendezvous's host names, as in Rendezvous.hosts."""
     interfaces = settings.interface.split(",") if settings.interface else settings.interfaces
     routes = _routes_to(names, settings)
     return Announcement(hosts, len(interfaces), external, list(routes), list(dict.fromkeys(routes.values())))
 
 
 def named_hosts(own: Announcement, peers: Mapping[int, Announcement], first: Collection[int]) -> dict[int, list[str]]:
-    """Each peer's addresses on the job's network, besides its external ones. With neither, any of its hosts will do.
+    """Returns each peer's addresses on the job's network, besides its external ones.
 
+    If a peer has neither kind, any of its addresses will do.
     peers: the ranks of other hosts. first: those of rank 0's host. If no rank has the address of the rendezvous, it is
     forwarded to that host, as a cloud's public one is.
     """
@@ -61,7 +62,7 @@ def _named_hosts(
         return [host for host in peer.hosts if shares_router and host not in own.hosts]
     if peer.interfaces or own.interfaces > 1:
         return []
-    named = [host for host in _foreign_targets(own) if host in peer.hosts] or _in_own_scope(peer.sources, own)
+    named = [host for host in _foreign_targets(own) if host in peer.hosts] or _with_ipv6_scope(peer.sources, own)
     if forwarded:
         named = [*(named or peer.hosts[:1]), *forwarded]
     if chosen := own.external or (own.hosts if own.interfaces else ()):  # The user's choice here holds for the pair.
@@ -71,32 +72,32 @@ def _named_hosts(
 
 
 def own_host(own: Announcement, others: Iterable[Announcement]) -> str:
-    """This host's address on the job's network; "" if nothing shows it. others: of the other hosts."""
+    """Returns this host's address on the job's network, or "" if unknown. others: the other hosts' announcements."""
     reached = [host for other in others for host in _foreign_targets(other)]
     return next((host for host in (*reached, *own.sources) if host in own.hosts), "")
 
 
 def own_host_alone(settings: Settings) -> str:
-    """As own_host(), before there is another host."""
+    """Returns this host's address on the job's network, like own_host(), before any other host is known."""
     names = [*contacted(settings), *([settings.job.host] if settings.job else [])]
     return own_host(announce(settings, names, _core.own_hosts(""), ()), ())
 
 
 def contacted(settings: Settings) -> list[str]:
-    """The host of the first member that this process asks to let it in, if there is one."""
+    """Returns the host of the first member that this process asks to let it in, if there is one."""
     return [split_address(each)[1].partition("/")[0].rpartition(":")[0].strip("[]") for each in settings.join[:1]]
 
 
 def _routes_to(names: Sequence[str], settings: Settings) -> dict[str, str]:
-    """The source for each address of the first name that leads beyond the loopback interface, IPv4 first.
+    """Maps the addresses of the first name with a non-loopback route to their source addresses, IPv4 first.
 
     Launchers set MASTER_ADDR also for ranks that meet by MPI or by a file.
     """
-    own, until = _core.own_hosts(""), time.monotonic() + min(_LOOKUP, settings.timeout / 4)
+    own, deadline = _core.own_hosts(""), time.monotonic() + min(_LOOKUP_TIMEOUT, settings.timeout / 4)
     for name in filter(None, names or [variables.text("MASTER_ADDR")]):
         with suppress(OSError, ValueError, Error):
             targets = sorted(
-                [name] if "%" in name else resolve(f"{name}:0", until), key=lambda host: (":" in host, host)
+                [name] if "%" in name else resolve(f"{name}:0", deadline), key=lambda host: (":" in host, host)
             )
             # The source for a secondary address of this host would be the primary one.
             sources = {target: target if target in own else source_for(target) for target in targets}
@@ -106,12 +107,15 @@ def _routes_to(names: Sequence[str], settings: Settings) -> dict[str, str]:
 
 
 def _foreign_targets(rank: Announcement) -> list[str]:
-    """A host's own name may stand for all its addresses, and other hosts have some of those too, such as Docker's."""
+    """Returns the rendezvous addresses that the rank does not have itself.
+
+    A host's own name may resolve to all its addresses, and other hosts have some of those too, such as Docker's.
+    """
     return [host for host in rank.targets if host not in rank.hosts]
 
 
-def _in_own_scope(hosts: Sequence[str], own: Announcement) -> list[str]:
-    """A link-local address of IPv6 is called by the interface that leads to the rendezvous, as in fe80::1%eth1."""
+def _with_ipv6_scope(hosts: Sequence[str], own: Announcement) -> list[str]:
+    """Scopes link-local IPv6 addresses to the interface that leads to the rendezvous, as in fe80::1%eth1."""
     scopes = [target.partition("%")[2] for target in own.targets if "%" in target]
     scoped = [f"{host}%{scope}" for host in hosts if host.startswith("fe80:") for scope in scopes]
     return scoped + [host for host in hosts if not host.startswith("fe80:")]

@@ -1,7 +1,7 @@
-"""Where rank 0 puts each rank in the tree of a large TCP rendezvous: below one that has come before it.
+"""Assigns each rank of a large TCP rendezvous a parent in the tree, among the ranks that arrived before it.
 
-So all that have come can be told of an error at any time. The first rank of a node is its only one with a parent on
-another node, and a round's answer reaches each node once.
+An error can thus reach all ranks that have arrived, at any time. Only the first rank of a node has a parent on
+another node, so a round's answer reaches each node once.
 """
 
 import json
@@ -13,7 +13,11 @@ from .rendezvous import DEGREE
 
 
 class Offer(NamedTuple):
-    """Where a rank takes children; "" if it cannot. token: of that listener. is_public: other nodes may call it."""
+    """A rank's offer to accept children.
+
+    address: of its listener, or "" if it has none. token: identifies that listener. is_public: other nodes may connect
+    to it.
+    """
 
     node: str
     address: str
@@ -22,7 +26,7 @@ class Offer(NamedTuple):
 
 
 class Parent(NamedTuple):
-    """is_near: it is on its child's node."""
+    """The rank to which a child must connect. is_near: it is on its child's node."""
 
     rank: int
     address: str
@@ -34,21 +38,25 @@ class Parent(NamedTuple):
 
 
 class Placement:
-    """node: rank 0's own. Ranks that are not sure to be of its job get a tree of their own, which can be sent away."""
+    """Rank 0's record of the free positions in the tree.
+
+    node: rank 0's own. Ranks that may belong to another job get a separate tree, which can be dismissed as a whole.
+    """
 
     def __init__(self, node: str) -> None:
-        self.moving: set[Connection] = set()  # They have been given a parent, and have yet to say that they are there.
+        self.moving: set[Connection] = set()  # These ranks have a parent, but have not yet confirmed connecting to it.
         self.registered: dict[str, Connection] = {}  # by their tokens
-        # Free places, the highest first, by sureness and node; "" is for other nodes. None is a place at rank 0.
-        self._places: defaultdict[tuple[bool, str], deque[Parent | None]] = defaultdict(deque)
+        # The free positions, nearest to the root first, by (is_sure, node). The node "" stands for children on other
+        # nodes, and None for a position directly below rank 0.
+        self._free_positions: defaultdict[tuple[bool, str], deque[Parent | None]] = defaultdict(deque)
         for key in ((True, node), (True, ""), (False, node), (False, "")):
-            self._places[key] += [None] * DEGREE
+            self._free_positions[key] += [None] * DEGREE
 
     def place(self, connection: Connection, offer: Offer, is_sure: bool) -> Parent | None:
-        """None if the rank stays with rank 0."""
-        near, far = self._places[is_sure, offer.node], self._places[is_sure, ""]
-        is_first, places = not near, near or far
-        parent = places.popleft() if places else None
+        """Assigns the rank a parent and returns it, or None if the rank stays with rank 0."""
+        near, far = self._free_positions[is_sure, offer.node], self._free_positions[is_sure, ""]
+        is_first, positions = not near, near or far
+        parent = positions.popleft() if positions else None
         if offer.address:
             near += [Parent(connection.rank, offer.address, offer.token, True)] * DEGREE
             if is_first and offer.is_public:

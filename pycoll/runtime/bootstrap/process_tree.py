@@ -1,4 +1,4 @@
-"""Whether processes of this host were launched as one job, as by `server.py & worker.py & wait`."""
+"""Detects whether processes of this host were launched as one job, as by `server.py & worker.py & wait`."""
 
 import os
 import re
@@ -11,7 +11,7 @@ _WAITING = re.compile("do_wait|sigsuspend|pipe_read|do_sys_poll|do_poll")
 
 
 def pid_namespace() -> str:
-    """Empty where /proc is hidden."""
+    """Returns the id of this process's PID namespace, or "" if /proc is hidden."""
     try:
         return str(Path("/proc/self/ns/pid").readlink())
     except OSError:
@@ -31,7 +31,7 @@ def have_one_launcher(pids: set[int]) -> bool:
 
 
 def _parents() -> dict[int, int]:
-    """Of all processes, since not every kernel has /proc/PID/task/TID/children."""
+    """Maps every process to its parent, since not every kernel has /proc/PID/task/TID/children."""
     parents = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -41,7 +41,10 @@ def _parents() -> dict[int, int]:
 
 
 def _launched_by(root: int, pids: set[int], parents: dict[int, int]) -> set[int]:
-    """Those of `pids` in a subtree. Empty if it has anything but them and processes that wait for them."""
+    """Returns those of `pids` in the subtree of `root`.
+
+    The result is empty if the subtree has anything but them and processes that wait for them.
+    """
     children = {child for child, parent in parents.items() if parent == root}
     if root in pids:
         return {root} | (children & pids)

@@ -1,4 +1,4 @@
-"""What a job that is under way tells ranks that come to its rendezvous address."""
+"""The redirect that a running job sends to ranks that connect to its rendezvous address."""
 
 import hashlib
 import json
@@ -11,13 +11,16 @@ _MARK = b">"
 
 
 def program() -> str:
-    """A fingerprint of this process's command line: a rank that is restarted has the same, another job hardly."""
+    """Returns a hash of the command line, which a restarted rank shares and another job most likely does not."""
     return hashlib.sha256(repr(sys.argv).encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True)
 class Directions:
-    """addresses: where members let others in. vacancies: the program() of each missing rank, or "" if it is unknown."""
+    """A redirect to a running job.
+
+    addresses: of the members' join servers. vacancies: the program() of each missing rank, or "" if it is unknown.
+    """
 
     addresses: list[str]
     vacancies: dict[int, str]
@@ -27,19 +30,19 @@ class Directions:
 
     @staticmethod
     def unpack(message: bytes) -> Directions | None:
-        """None if the message is something else."""
+        """Returns the redirect in a message, or None if the message is something else."""
         if not message.startswith(_MARK):
             return None
         addresses, vacancies = json.loads(message.removeprefix(_MARK))
         return Directions(addresses, dict(vacancies))
 
     def are_for(self, rank: int) -> bool:
-        """Whether this process, as that rank, is one that the job misses."""
+        """Whether the job has a vacancy for this process as that rank."""
         return self.vacancies.get(rank) in ("", program())
 
 
 class UnderWay(TransportError):
-    """The rendezvous address belongs to a job that has begun already."""
+    """The rendezvous address belongs to a job that is already running."""
 
     def __init__(self, directions: Directions, rank: int) -> None:
         self.directions = directions

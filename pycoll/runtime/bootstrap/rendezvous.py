@@ -1,4 +1,4 @@
-"""How ranks that have no communicator yet tell each other a few bytes."""
+"""Rendezvous: channels over which ranks that have no communicator yet exchange a few bytes."""
 
 import hashlib
 import json
@@ -10,76 +10,82 @@ from typing import Any, Protocol
 
 import numpy as np
 
-FEW = 16  # ranks that may all talk to one of them; more go by a tree
-DEGREE = 8  # children of a rank in that tree: on its own node, and on others
-_SHORT = 120  # bytes that travel with their count
-_HEAD = struct.Struct(f"<Q{_SHORT}s")
+FEW = 16  # Up to this many ranks all talk to one of them. More ranks form a tree.
+DEGREE = 8  # the most children of a rank in that tree, on its own node and again on other nodes
+_INLINE_BYTES = 120  # Payloads of up to this many bytes are sent together with their length.
+_HEADER = struct.Struct(f"<Q{_INLINE_BYTES}s")
 
 
 class Rendezvous(Protocol):
-    """The ranks of a group to be."""
+    """A channel with an allgather of bytes, among the ranks of a future group."""
 
     rank: int
     size: int
     proves_key: bool = False  # Only those who have the job's key can take part.
-    hosts: Sequence[str] = ()  # The names or addresses by which this rank has come to it, if it has any.
+    hosts: Sequence[str] = ()  # The names or addresses by which this rank reached the rendezvous, if any.
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        """Every rank's bytes, in rank order. All ranks call; raises after the deadline."""
+    def allgather(self, data: bytes) -> list[bytes]:
+        """Returns every rank's bytes, in rank order. Collective. Raises after the deadline."""
         ...
 
     def world_rank(self, rank: int) -> int:
-        """What messages are to call a rank."""
+        """Returns the number by which error and log messages name a rank."""
         return rank
 
     def series(self) -> AbstractContextManager[None]:
-        """Encloses rounds between which no rank leaves. What makes it safe to leave is then done once, at the end."""
+        """Returns a context for rounds between which no rank leaves.
+
+        The synchronization that makes it safe to leave then runs only once, at the end.
+        """
         return nullcontext()
 
 
 class AloneRendezvous(Rendezvous):
-    """One rank."""
+    """The rendezvous of a single rank."""
 
     rank = 0
     size = 1
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        return [mine]
+    def allgather(self, data: bytes) -> list[bytes]:
+        return [data]
 
 
 class MpiRendezvous(Rendezvous):
-    """The ranks of an MPI communicator, by its handle."""
+    """A rendezvous over an MPI communicator, given by its handle."""
 
     def __init__(self, mpi: Any, handle: int, timeout: float) -> None:
         self.rank, self.size = mpi.rank_and_size(handle)
         self._mpi, self._handle, self._timeout = mpi, handle, timeout
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        return self._mpi.allgather(self._handle, mine, self._timeout)
+    def allgather(self, data: bytes) -> list[bytes]:
+        return self._mpi.allgather(self._handle, data, self._timeout)
 
 
 class TorchRendezvous(Rendezvous):
-    """The ranks of torch.distributed's default group, by its own collectives. These load pickles."""
+    """A rendezvous over the collectives of torch.distributed's default group. These load pickles."""
 
     def __init__(self, dist: Any) -> None:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
         self._dist = dist
 
-    def allgather(self, mine: bytes) -> list[bytes]:
+    def allgather(self, data: bytes) -> list[bytes]:
         gathered: list[bytes] = [b""] * self.size
-        self._dist.all_gather_object(gathered, mine)
+        self._dist.all_gather_object(gathered, data)
         return gathered
 
 
 class GroupRendezvous(Rendezvous):
-    """Some ranks of an existing communicator. All of its ranks take part, in every group, in the same steps."""
+    """A rendezvous of some ranks of an existing communicator.
+
+    All of the communicator's ranks must take part in the same rounds, each in its own subgroup.
+    """
 
     def __init__(self, parent: Any, members: Sequence[int]) -> None:
         self.rank, self.size = list(members).index(parent.rank), len(members)
         self._parent, self._members = parent, members
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        everything = allgather_bytes(self._parent, mine)
+    def allgather(self, data: bytes) -> list[bytes]:
+        everything = allgather_bytes(self._parent, data)
         return [everything[rank] for rank in self._members]
 
     def world_rank(self, rank: int) -> int:
@@ -87,15 +93,18 @@ class GroupRendezvous(Rendezvous):
 
 
 class CheckedRendezvous(Rendezvous):
-    """Over one that strangers can write to. Ranks have gathered what the others said if their transcripts are equal."""
+    """A wrapper that hashes all rounds of a rendezvous that outsiders can write to.
+
+    If the ranks' transcripts are equal, nobody has altered what they gathered.
+    """
 
     def __init__(self, inner: Rendezvous) -> None:
         self.rank, self.size, self._inner = inner.rank, inner.size, inner
         self.hosts, self.transcript = inner.hosts, hashlib.sha256()
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        gathered = self._inner.allgather(mine)
-        gathered[self.rank] = mine
+    def allgather(self, data: bytes) -> list[bytes]:
+        gathered = self._inner.allgather(data)
+        gathered[self.rank] = data
         for each in gathered:
             self.transcript.update(hashlib.sha256(each).digest())
         return gathered
@@ -104,20 +113,20 @@ class CheckedRendezvous(Rendezvous):
         return self._inner.world_rank(rank)
 
 
-def allgather_bytes(comm: Any, mine: bytes) -> list[bytes]:
-    """Every rank's bytes over a communicator: one allgather if all are short, else two."""
-    heads = list(_HEAD.iter_unpack(comm.allgather(np.frombuffer(_HEAD.pack(len(mine), mine), np.uint8))))
+def allgather_bytes(comm: Any, data: bytes) -> list[bytes]:
+    """Gathers every rank's bytes over a communicator, in one allgather if all are short, and else in two."""
+    heads = list(_HEADER.iter_unpack(comm.allgather(np.frombuffer(_HEADER.pack(len(data), data), np.uint8))))
     counts = [count for count, _ in heads]
-    if max(counts) <= _SHORT:
+    if max(counts) <= _INLINE_BYTES:
         return [head[:count] for count, head in heads]
-    gathered = comm.allgather(np.frombuffer(mine, np.uint8), counts=counts).tobytes()
+    gathered = comm.allgather(np.frombuffer(data, np.uint8), counts=counts).tobytes()
     return [gathered[begin:end] for begin, end in pairwise(accumulate(counts, initial=0))]
 
 
 def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[list[Any], list[Any]]:
-    """Both of every rank; they are anything that JSON can hold. Collective.
+    """Gathers two JSON values from every rank, and returns the list of each. Collective.
 
-    common: what many ranks have alike. It is parsed once, and they get the same object.
+    common: the value that is equal on many ranks. It is parsed once, and they get the same object.
     """
     gathered = rendezvous.allgather(f"{json.dumps(common)}\n{json.dumps(own)}".encode())
     lines = b"\n".join(gathered).split(b"\n")
@@ -126,7 +135,7 @@ def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[li
 
 
 def listed(ranks: Iterable[int]) -> str:
-    """For a sentence. Many are given as runs, such as "5 to 90, 93", and only the first runs by name."""
+    """Formats ranks for a message. Many ranks are shown as ranges, such as "5 to 90, 93", and cut off after FEW."""
     ranks = sorted(ranks)
     if len(ranks) <= FEW:
         return ", ".join(map(str, ranks))

@@ -1,4 +1,4 @@
-"""What the ranks of a group know of each other. Groups made from it inherit this instead of exchanging it again."""
+"""The roster: what a group's ranks know of each other. Derived groups inherit it instead of exchanging it again."""
 
 import math
 from collections.abc import Iterable
@@ -10,19 +10,19 @@ from ...errors import TransportError
 from ..environment.cgroup import Quotas
 from ..environment.link_speed import LinkSpeed
 
-#: What the last search for sites has found of this process. Groups of processes that were in one search reuse it.
+#: This process's result of the last search for sites. A group reuses it if all its ranks were in that search.
 found_site: dict[str, Any] = {"search": "", "site": "", "is_split": False, "speedup": 0}
-#: The same of the link's speed: the name of the last probe that this process took part in, and its result.
+#: The name and the result of the last probe of the link's speed that this process took part in.
 found_speed: dict[str, Any] = {"probe": "", "speed": None}
 
 
 class Peer(NamedTuple):
-    """What does not change while a rank lives."""
+    """The facts about a rank that stay fixed while it lives."""
 
     member: Any  # _core.Member
     host: str
     node: str  # equal for ranks that can share memory
-    mpi_rank: int | None  # in the roster's link
+    mpi_rank: int | None  # its rank in the roster's MPI link
     mpi_devices: bool  # its MPI takes device memory
     quotas: Quotas = ()
     process: tuple[int, ...] = ()  # its pid, when it was started, and its launcher.worlds_from_torch
@@ -37,13 +37,13 @@ class Roster:
     job: str  # the id of the job's first group; "" until that is made
     link: Any | None  # _mpi.Link, if MPI has started the ranks
     tcp_link: Any | None = None  # _core.TcpLink, if they need one
-    avoids_mpi: bool = False  # It does not encrypt, and the job is secure or its user has not chosen MPI.
-    found_speedup: float = math.inf  # The search for sites has measured it.
+    avoids_mpi: bool = False  # MPI does not encrypt, and the job is secure or its user has not chosen MPI.
+    found_speedup: float = math.inf  # how many times faster links are inside sites, as measured by the search
     speed: LinkSpeed | None = None  # None until it is measured, and where no link divides the ranks.
-    outer_speed: LinkSpeed | None = None  # That between the job's sites, if these ranks are all inside one.
+    outer_speed: LinkSpeed | None = None  # the speed between the job's sites, if these ranks are all inside one
 
     def why_not_mpi(self) -> str:
-        """Why the MPI that started the ranks cannot carry their data, and the remedy; "" if it can."""
+        """Returns why the MPI that started the ranks cannot carry their data, with the remedy, or "" if it can."""
         if self.avoids_mpi:
             return "MPI would send a secure job's data in plaintext; leave the transport at auto"
         if self.link and not self.link.has_threads:
@@ -54,12 +54,12 @@ class Roster:
         return ""
 
     def only(self, ranks: Iterable[int]) -> Roster:
-        """The roster of some of the ranks, in the given order."""
+        """Returns the roster of some of the ranks, in the given order."""
         part = replace(self, peers=[self.peers[rank] for rank in ranks])
         return part.inside_site() if any(self.site_of()) and not any(part.site_of()) else part
 
     def inside_site(self) -> Roster:
-        """For ranks that the job's slowest link does not divide. Their own link is yet to be found."""
+        """Returns a copy for ranks that all lie in one site, whose own link speed is still to be measured."""
         return replace(self, speed=None, outer_speed=self.speed)
 
     @cached_property
@@ -70,28 +70,28 @@ class Roster:
         return ranks
 
     def nodes(self) -> dict[str, int]:
-        """The number of each node, in the order of their first ranks."""
+        """Returns the number of each node, in the order of their first ranks."""
         return {node: number for number, node in enumerate(self._ranks_by_node)}
 
     def node_of(self) -> list[int]:
-        """The number of each rank's node."""
+        """Returns the number of each rank's node."""
         nodes = self.nodes()
         return [nodes[peer.node] for peer in self.peers]
 
     def site_of(self) -> list[int]:
-        """The number of each rank's site, in the order of their first ranks."""
+        """Returns the number of each rank's site, in the order of their first ranks."""
         numbers: dict[str, int] = {}
         return [numbers.setdefault(peer.site, len(numbers)) for peer in self.peers]
 
     def site_speedup(self) -> float:
-        """How many times faster the links inside found sites are than those between them, the same on all ranks.
+        """Returns how many times faster links are inside found sites than between them, the same on all ranks.
 
         It is rounded down to a power of two, and at least 1. It is infinite for named sites, and for one site.
         """
         return self.found_speedup if any(self.site_of()) else math.inf
 
     def neighbours(self, rank: int) -> list[int]:
-        """The ranks on the node of `rank`, itself included."""
+        """Returns the ranks on the node of `rank`, itself included."""
         return list(self._ranks_by_node[self.peers[rank].node])
 
     def ranks_by_node(self) -> list[list[int]]:
@@ -102,7 +102,7 @@ class Roster:
         return len(self._ranks_by_node) < len(self.peers)
 
     def transport(self, wanted: str) -> str:
-        """What carries messages between all ranks: "mpi", "tcp", or "shm", where they need none."""
+        """Returns the transport between the ranks: "mpi", "tcp", or "shm" if they need no network."""
         nodes = self._ranks_by_node
         if len(nodes) > 1 and wanted == "shm":
             raise TransportError(

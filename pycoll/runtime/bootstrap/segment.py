@@ -13,7 +13,7 @@ from ...errors import Error, TransportError
 class SharedSegment:
     """A segment of `nbytes` bytes, the same one for all ranks that name the same leader, which creates it.
 
-    All ranks of `allgather` call offer(), then open(). What one rank could not do, open() raises on all.
+    All ranks of `allgather` call offer(), then open(). If one rank fails, open() raises on all.
     shares_memory: whether any of them has a leader other than itself. If not, open() needs no exchange.
     """
 
@@ -34,23 +34,26 @@ class SharedSegment:
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:
-        """Keeps the block's error for the next exchange."""
+        """Catches an Error in the block and saves it for the next exchange."""
         try:
             yield
         except Error as failure:
             self._error = str(failure)
 
     def offer(self, note: Any = None) -> list[Any]:
-        """Leaders say where their segments are. Returns every rank's note, which is anything that JSON can hold."""
-        place = None
+        """Creates the segment on each leader and opens it on the other ranks.
+
+        Returns every rank's note, which is any JSON value.
+        """
+        location = None
         if self._rank == self._leader:
             with self.collecting_errors():
                 self._segment = _core.Segment.create(self._nbytes)
-                place = os.getpid(), self._segment.fd
-        offers = self._allgather(json.dumps([place, self._error, note]).encode())
-        places, self._errors, notes = map(list, zip(*json.loads(b"[%b]" % b",".join(offers)), strict=True))
-        if self._rank != self._leader and places[self._leader]:
-            pid, fd = places[self._leader]
+                location = os.getpid(), self._segment.fd
+        offers = self._allgather(json.dumps([location, self._error, note]).encode())
+        locations, self._errors, notes = map(list, zip(*json.loads(b"[%b]" % b",".join(offers)), strict=True))
+        if self._rank != self._leader and locations[self._leader]:
+            pid, fd = locations[self._leader]
             with self.collecting_errors():
                 self._segment = _open_own(pid, fd, self._nbytes)
         return notes
@@ -58,7 +61,7 @@ class SharedSegment:
     def open(self, leave: Callable[[Any], object] | None = None) -> Any:
         """Returns the segment once all ranks have theirs.
 
-        leave: is given the segment if the exchange fails, which others may have got through.
+        leave: called with the segment if the exchange fails here, since it may have succeeded on other ranks.
         """
         try:
             if self._shares_memory:
@@ -70,12 +73,15 @@ class SharedSegment:
         for rank, error in enumerate(self._errors):
             if error:
                 raise TransportError(f"{self._operation}: rank {rank}: {error}")
-        self._segment.close_fd()  # from here on it lives exactly as long as its ranks do
+        self._segment.close_fd()  # From here on, the segment lives exactly as long as its ranks do.
         return self._segment
 
 
 def _open_own(pid: int, fd: int, nbytes: int) -> Any:
-    """Root can open anybody's segment, and anybody can write to a store what the leader's is."""
+    """Opens another process's segment, and raises TransportError unless it belongs to this user.
+
+    Root can open anybody's segment, and anybody can write a false location to a store.
+    """
     segment = _core.Segment.open(pid, fd, nbytes)
     if (owner := os.fstat(segment.fd).st_uid) != os.geteuid():
         raise TransportError(f"shared memory: that of process {pid} belongs to user {owner}, wanted this rank's user")
@@ -83,6 +89,6 @@ def _open_own(pid: int, fd: int, nbytes: int) -> Any:
 
 
 def skip_segment(allgather: Callable[[bytes], list[bytes]], shares_memory: bool) -> None:
-    """The exchanges of a SharedSegment, for a rank that must take part in them but gets no segment."""
+    """Takes part in the exchanges of a SharedSegment, for a rank that gets no segment."""
     for _ in range(1 + shares_memory):
         allgather(b"")

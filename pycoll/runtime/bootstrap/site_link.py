@@ -1,4 +1,4 @@
-"""The link inside this process's site, which groups that stay in it have instead of the job's (docs/algorithms.md)."""
+"""The link speed inside this process's site, for groups that stay within the site (docs/algorithms.md)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,11 +10,14 @@ from .roster import Roster, found_site
 @dataclass
 class _SiteLink:
     site: str = ""  # It is empty until the process has been in a group of several sites.
-    round_trip: float = 0.0  # to the farthest rank of the site that the kernel has timed
+    round_trip: float = 0.0  # seconds to the farthest rank of the site, as timed by the kernel
     speed: LinkSpeed | None = None  # None until a group inside the site has probed it
 
     def note(self, roster: Roster, rank: int, tcp_ranks: Sequence[int]) -> None:
-        """To be called for each new group, once its sites are known. tcp_ranks: in the roster's TCP link, if used."""
+        """Updates the site's link from a new group, once its sites are known.
+
+        tcp_ranks: each rank's number in the roster's TCP link, if that is used.
+        """
         sites = roster.site_of()
         if roster.outer_speed and roster.speed:
             self.speed = roster.speed

@@ -26,48 +26,52 @@ from .link_extension import Extension, Layout
 from .rendezvous import FEW, Rendezvous, allgather_records
 
 _LOOPBACK = "127.0.0.1"
-_PINGS, _NEAR, _FAR = 4, 200e-6, 0.03  # A round trip between these seconds is timed again, up to so often.
-_ROUNDS, _ROUND = 3, 4.0  # in which a pair of ranks gets no connection before init() gives up, and the seconds of each
-_CROWD = 128  # ranks above which a round is longer in proportion, since they may share a few cores
-_SECURE_CROWD = 32  # It is lower with TLS, whose handshakes take milliseconds of CPU time.
-_DESCRIPTORS, _SPARE = 4, 256  # for each rank that this one may talk to; and for strangers and the program
-_PER_DOUBLING = 8  # of the ranks: descriptors for the neighbours at that distance, for control and for one group's data
+# A round trip between these two bounds, in seconds, is measured again up to this many times.
+_PINGS, _SHORT_TRIP, _LONG_TRIP = 4, 200e-6, 0.03
+# init() gives up on a pair without a connection after this many rounds of this many seconds.
+_ROUNDS, _ROUND_SECONDS = 3, 4.0
+_MANY_RANKS = 128  # Above this many ranks, a round is longer in proportion, since they may share a few cores.
+_MANY_TLS_RANKS = 32  # It is lower with TLS, whose handshakes take milliseconds of CPU time.
+# descriptors for each possible peer, and for unknown clients and the program
+_DESCRIPTORS_PER_PEER, _SPARE_DESCRIPTORS = 4, 256
+# descriptors for the neighbours at each power-of-two distance, for control and one group's data
+_DESCRIPTORS_PER_DISTANCE = 8
 
 
 class Processes(NamedTuple):
-    """What the ranks of a new group have said of themselves."""
+    """The facts that a new group's ranks have reported about their processes."""
 
     known: list[dict[str, int]]  # every rank's own rank in each of its known_links()
     spaces: list[str]  # every rank's network_namespace()
-    pids: dict[int, int]  # of the ranks of this node
+    pids: dict[int, int]  # by rank, for the ranks of this node
 
 
 class _Endpoint(NamedTuple):
     """This process's end of a link."""
 
-    layout: Layout  # with which it entered the link
+    layout: Layout  # the layout with which it entered the link
     setup: tuple[object, ...]
-    sites: list[Any]  # Its addresses for ranks that are far, and for those that are near.
-    doors: list[Any]  # Its port and prefix for each of the two, and its external port.
+    sites: list[Any]  # Its addresses for ranks in other network namespaces, and for those in its own.
+    ports: list[Any]  # Its port and prefix for each of the two, and its external port.
     external: list[str]  # The addresses of PYCOLL_ADDRESS.
     is_encrypted: bool
     host: str = ""  # Its address on the job's network, if that is known.
 
 
-#: Those of this process, by name. Groups that are made without a parent find theirs here.
+#: This process's links, by name. Groups that are made without a parent find theirs here.
 _links: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 _endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionary()
 
 
 def known_links(key: Key) -> dict[str, Any]:
-    """This process's links by their names, as far as they are as private as the key asks.
+    """Returns this process's links that are secure enough for the key, by name.
 
     Whoever tells other ranks of them must keep the result, since a link's last group may close on another thread.
     """
-    return {name: link for name, link in _links.items() if _suits(link, key)}
+    return {name: link for name, link in _links.items() if _is_secure_enough(link, key)}
 
 
-def _suits(link: Any, key: Key) -> bool:
+def _is_secure_enough(link: Any, key: Key) -> bool:
     if key.guard:
         return key.guard.has_link(link)
     return not key.encrypts or is_encrypted(link) or _endpoints[link].layout.is_local
@@ -78,14 +82,14 @@ def is_encrypted(link: Any | None) -> bool:
 
 
 def own_host(link: Any | None, settings: Settings) -> str:
-    """This process's address on the network of its job; "" if that is unknown."""
+    """Returns this process's address on the job's network, or "" if that is unknown."""
     return (link is not None and _endpoints[link].host) or networks.own_host_alone(settings)
 
 
 def join(
     rendezvous: Rendezvous, settings: Settings, processes: Processes, job: str, extension: Extension | None = None
 ) -> Any:
-    """A link that has the ranks of a group. Collective.
+    """Returns a link that connects a group's ranks, reusing or extending an existing one if possible. Collective.
 
     job: 32 hexadecimal digits, the same on all ranks, which name the link where they have none in common.
     extension: given on all ranks of an admission.
@@ -101,7 +105,7 @@ def join(
     all_near = bool(space) and len(set(spaces)) == 1
     if extension:
         own = extension.link and _endpoints[extension.link]
-        offered = own.layout if own and own.setup == _setup(settings, space) else None
+        offered = own.layout if own and own.setup == _fixed_settings(settings, space) else None
         if layout := extension.agree(rendezvous, offered, all_near):
             extension.name = job
             return _connect(rendezvous, settings, processes, layout, extension.link)
@@ -110,7 +114,10 @@ def join(
 
 
 def keep(link: Any | None, extension: Extension) -> None:
-    """An admission has succeeded. An extended link gets a new name, since former members do not know the newcomers."""
+    """Commits the link after a successful admission.
+
+    An extended link gets a new name, since former members do not know the newcomers.
+    """
     if link:
         link.lingers = True
     if extension.name:
@@ -119,8 +126,8 @@ def keep(link: Any | None, extension: Extension) -> None:
         _links[extension.name] = link
 
 
-def _setup(settings: Settings, space: str) -> tuple[object, ...]:
-    """What a link is made with and cannot change later, although a running job can."""
+def _fixed_settings(settings: Settings, space: str) -> tuple[object, ...]:
+    """Returns the settings that are fixed when a link is made, although a running job can change its own."""
     return space, settings.key.guard or (settings.key.secret, settings.key.encrypts), limits_of(settings, "tcp")
 
 
@@ -129,59 +136,65 @@ def _uses_tls(key: Key, layout: Layout) -> bool:
 
 
 def _key(key: Key, layout: Layout) -> bytes:
-    """With TLS it follows from the secret only by the slow hash, and with certificates not at all."""
+    """Derives the link's key.
+
+    With TLS it depends on the secret only through the slow hash, and with certificates not at all.
+    """
     secret = b"" if key.guard else key.shared_key() if _uses_tls(key, layout) else os.fsencode(key.secret)
     return hmac.digest(secret, b"pycoll link " + bytes.fromhex(layout.job), "sha256")
 
 
 def _key_check(key: Key, layout: Layout) -> str:
-    """Equal for ranks that will accept each other. Those of a secure job have compared their CAs already."""
+    """Returns a value that is equal for ranks that will accept each other.
+
+    The ranks of a secure job have compared their CAs already.
+    """
     return hmac.digest(_key(key, layout), b"pycoll key check", "sha256")[:8].hex()
 
 
 def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
-    """A link in which this process has that rank, and no connection yet."""
-    hosts, rails, bound = _addresses(settings)  # which also checks the names where they are not needed
+    """Returns a new listening link in which this process has that rank, with no connections yet."""
+    hosts, rails, bound = _addresses(settings)  # This also validates the interface names when they are not needed.
     if layout.is_local or settings.ports:
         hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
     tls = settings.key.tls_context() if _uses_tls(settings.key, layout) else None
     link = _core.TcpLink(_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
     link.lingers = not settings.tentative
     unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
-    sites, doors = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, "", 0]
+    sites, ports = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, "", 0]
     external = []
     if shared := None if layout.is_local else share(settings.ports, link.adopt):
         sites[0] = [socket.gethostname(), shared.inner_hosts, [], []]
-        doors = [shared.inner_port, shared.prefix.decode(), link.port, "", shared.port]
+        ports = [shared.inner_port, shared.prefix.decode(), link.port, "", shared.port]
         external = shared.hosts if settings.ports and settings.ports.host else []
-    _endpoints[link] = _Endpoint(layout, _setup(settings, space), sites, doors, external, tls is not None)
+    _endpoints[link] = _Endpoint(layout, _fixed_settings(settings, space), sites, ports, external, tls is not None)
     return link
 
 
-def _gather_places(
+def _gather_addresses(
     rendezvous: Rendezvous, settings: Settings, spaces: list[str], layout: Layout, link: Any
 ) -> tuple[Any, list[Any], Sequence[str]]:
     """Grows the link, or makes one if it is None. Collective.
 
-    Returns it, the places of its ranks, and the interfaces by which this rank's data leave at the same time.
-    What is wrong on one rank, such as an interface that it does not have, all raise.
+    Returns the link, the addresses of its ranks, and the interfaces across which this rank stripes its data.
+    An error on one rank, such as a missing interface, is raised on all.
     """
-    space, wrong, check, announced = spaces[rendezvous.rank], ["", ""], "", networks.Announcement()
+    space, failure, check, announced = spaces[rendezvous.rank], ["", ""], "", networks.Announcement()
     try:
         check = _key_check(settings.key, layout)
         if rendezvous.size > FEW:
-            _want_descriptors(rendezvous.size)
+            _check_descriptor_limit(rendezvous.size)
         link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
-        link.grow(layout.size)  # No newcomer dials before all members have used its number up.
+        link.grow(layout.size)  # No newcomer connects before all members have reserved its number.
         if not layout.is_local:
             end = _endpoints[link]
             announced = networks.announce(settings, rendezvous.hosts, end.sites[0][1], end.external)
     except errors.Error as error:
-        wrong = [type(error).__name__, str(error) + f"; {THREAD_LIMITS}" * ("start the thread" in str(error))]
-    sites, doors = (_endpoints[link].sites, _endpoints[link].doors) if link else ([], [])
-    record = {"check": check, "wrong": wrong, "sites": sites, "announced": announced}
-    facts, all_doors = allgather_records(rendezvous, record, doors)
-    _want_all_well(facts)
+        failure = [type(error).__name__, str(error) + f"; {THREAD_LIMITS}" * ("start the thread" in str(error))]
+    sites, ports = (_endpoints[link].sites, _endpoints[link].ports) if link else ([], [])
+    record = {"check": check, "wrong": failure, "sites": sites, "announced": announced}
+    facts, all_ports = allgather_records(rendezvous, record, ports)
+    _raise_reported_errors(facts)
     places: list[Any] = [("", [], 0, [], [], "", [])] * layout.size  # Former members have none.
     common = _common_rails([fact["sites"][0][2] for fact in facts])
     far = {
@@ -193,26 +206,29 @@ def _gather_places(
     named = networks.named_hosts(announced, far, on_first_host)
     if not _endpoints[link].host:
         _endpoints[link] = _endpoints[link]._replace(host=networks.own_host(announced, far.values()))
-    for rank, fact, doors in zip(layout.ranks, facts, all_doors, strict=True):
+    for rank, fact, ports in zip(layout.ranks, facts, all_ports, strict=True):
         is_near = rank not in far
         name, hosts, rails, unbound = fact["sites"][is_near]
         rails = [rails[index] for index in common] if settings.spreads else list(filter(None, rails))
-        first = [] if is_near else [(host, doors[4]) for host in far[rank].external]
-        first += [(host, doors[0]) for host in named.get(rank, ())]
-        places[rank] = name, hosts, doors[2 * is_near], rails, unbound, doors[2 * is_near + 1], first
+        first = [] if is_near else [(host, ports[4]) for host in far[rank].external]
+        first += [(host, ports[0]) for host in named.get(rank, ())]
+        places[rank] = name, hosts, ports[2 * is_near], rails, unbound, ports[2 * is_near + 1], first
     own = [settings.interface.split(",")[index] for index in common] if settings.spreads else settings.interfaces
     return link, places, () if layout.is_local or settings.ports else own
 
 
 def _common_rails(rails: list[list[str]]) -> list[int]:
-    """The places in the ranks' lists at which all have an address, if there are several. Gloo pairs them so, too."""
+    """Returns the indices at which all ranks have an interface address, if there are several.
+
+    Gloo pairs interfaces in the same way.
+    """
     common = [index for index, hosts in enumerate(zip(*rails, strict=False)) if all(hosts)]
     return common if len(common) > 1 else []
 
 
 def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, layout: Layout, link: Any = None) -> Any:
     """Returns the link, connected to its new neighbours. Collective. link: a member's, which is to be extended."""
-    link, places, interfaces = _gather_places(rendezvous, settings, processes.spaces, layout, link)
+    link, places, interfaces = _gather_addresses(rendezvous, settings, processes.spaces, layout, link)
     if guard := settings.key.guard:
         from .link_certificates import pin_announced, pin_relayed  # Only a secure job needs `cryptography`.
 
@@ -233,23 +249,26 @@ def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, l
 
 
 def _time_idle_link(link: Any) -> None:
-    """The first round trips were timed behind the rendezvous's own bytes, which make a slow link look far."""
+    """Measures the round trip again on the idle link.
+
+    The first measurements queued behind the rendezvous's traffic, which overstates the latency of a slow link.
+    """
     for _ in range(_PINGS):
-        if not _NEAR < (trip := link.round_trip) < _FAR:
+        if not _SHORT_TRIP < (trip := link.round_trip) < _LONG_TRIP:
             return
         link.ping()
         time.sleep(trip)
 
 
 def make_room(size: int) -> None:
-    """Raises the soft limit of descriptors to what a rank may use, if it talks to all of so many."""
-    allow_descriptors(_DESCRIPTORS * size + _SPARE)
+    """Raises the soft descriptor limit so that this rank can connect to all `size` ranks."""
+    allow_descriptors(_DESCRIPTORS_PER_PEER * size + _SPARE_DESCRIPTORS)
 
 
-def _want_descriptors(size: int) -> None:
+def _check_descriptor_limit(size: int) -> None:
     """Raises TransportError if the hard limit is too low for the connections that a rank cannot do without."""
     make_room(size)
-    if lacking := allow_descriptors(_PER_DOUBLING * (size - 1).bit_length()):
+    if lacking := allow_descriptors(_DESCRIPTORS_PER_DISTANCE * (size - 1).bit_length()):
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         raise errors.TransportError(
             f"init: a job of {size} ranks needs {most + lacking} file descriptors per rank, and host "
@@ -260,51 +279,56 @@ def _want_descriptors(size: int) -> None:
 def _await_joined(
     link: Any, rendezvous: Rendezvous, ranks: Sequence[int], hosts: list[str], settings: Settings
 ) -> None:
-    """Collective; raises TransportError on all ranks if two cannot reach each other, whichever of them dials.
+    """Waits until every rank is connected to its neighbours.
 
-    Between two rounds the ranks meet. That takes as long as an outage does, and shows that all are running, so what is
-    left after a few rounds is a fault of the network's set-up. ranks: in the link, of those of the rendezvous.
+    Collective. Raises TransportError on all ranks if two cannot reach each other in either direction.
+    The ranks synchronize after each round. That outlasts an outage and shows that all are running, so a failure that
+    persists for a few rounds is a fault of the network's set-up. ranks: each rendezvous rank's number in the link.
     """
-    sentence, crowd, is_local = "", _SECURE_CROWD if is_encrypted(link) else _CROWD, _endpoints[link].layout.is_local
+    message = ""
+    many_ranks = _MANY_TLS_RANKS if is_encrypted(link) else _MANY_RANKS
+    is_local = _endpoints[link].layout.is_local
     for attempt in range(_ROUNDS):
-        missing = link.await_joined(min(_ROUND * max(1, rendezvous.size / crowd), settings.timeout / (_ROUNDS + 1)))
+        missing = link.await_joined(
+            min(_ROUND_SECONDS * max(1, rendezvous.size / many_ranks), settings.timeout / (_ROUNDS + 1))
+        )
         missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
-        said = rendezvous.allgather(json.dumps(missing).encode() if missing else b"")
-        troubles = {rank: dict(json.loads(each)) for rank, each in enumerate(said) if each}
+        reports = rendezvous.allgather(json.dumps(missing).encode() if missing else b"")
+        troubles = {rank: dict(json.loads(each)) for rank, each in enumerate(reports) if each}
         pairs = [(rank, other) for rank, found in troubles.items() for other in found]
         if not pairs:
             return
         pair = max(pairs, key=lambda each: "MTU" in troubles[each[0]][each[1]])
         name = {rank: f"rank {rendezvous.world_rank(rank)} on host {hosts[rank]}" for rank in pair}
-        sentence = "init: " + ", and ".join(
+        message = "init: " + ", and ".join(
             f"{name[one]} cannot reach {name[other]} ({troubles[one][other] or 'no answer yet'})"
             for one, other in (pair, pair[::-1])
             if other in troubles.get(one, ())
         )
-        sentence += f"; {PAIR_REMEDIES}" * ("MTU" not in troubles[pair[0]][pair[1]] and not is_local)
+        message += f"; {PAIR_REMEDIES}" * ("MTU" not in troubles[pair[0]][pair[1]] and not is_local)
         if attempt == 0 and rendezvous.rank == pair[0]:
-            log.warning("%s; retrying", sentence)
-    raise errors.TransportError(sentence)
+            log.warning("%s; retrying", message)
+    raise errors.TransportError(message)
 
 
-def _want_all_well(facts: list[dict[str, Any]]) -> None:
+def _raise_reported_errors(facts: list[dict[str, Any]]) -> None:
     for rank, fact in enumerate(facts):
-        name, sentence = fact["wrong"]
+        name, message = fact["wrong"]
         if name:
-            raise getattr(errors, name)(f"{sentence} (on rank {rank})")
+            raise getattr(errors, name)(f"{message} (on rank {rank})")
     for rank, fact in enumerate(facts):
         if fact["check"] != facts[0]["check"]:
             raise errors.MismatchError(f"init: rank {rank} and rank 0 do not accept each other: {keys_differ()}")
 
 
 def boot_id() -> str:
-    """Raises OSError. A Path and a text file would take several times as long."""
+    """Returns the kernel's boot id. Raises OSError. Path.read_text() would take several times as long."""
     with open("/proc/sys/kernel/random/boot_id", "rb", buffering=0) as file:  # noqa: PTH123
         return file.read(64).decode()
 
 
 def network_namespace() -> str:
-    """Equal for ranks that share a loopback interface; "" where the system does not tell.
+    """Returns an id that is equal for ranks that share a loopback interface, or "" if the system hides it.
 
     The addresses count too, because virtual machines that were cloned while running have the same boot id.
     """
@@ -316,7 +340,7 @@ def network_namespace() -> str:
 
 
 def _addresses(settings: Settings) -> tuple[list[str], list[str], list[str]]:
-    """Those that others call, those that data go to at the same time, and those to listen at (none: all)."""
+    """Returns the addresses to announce, those to stripe data across, and those to bind (empty means all)."""
     rails = [_core.own_hosts(name)[0] for name in settings.interfaces]
     names = settings.interface or ",".join(settings.interfaces)
     hosts = _core.own_hosts(names)
@@ -325,7 +349,7 @@ def _addresses(settings: Settings) -> tuple[list[str], list[str], list[str]]:
 
 
 def _rail_of(interface: str) -> str:
-    """Its first address; "" if this host lacks it, or if no other could call there."""
+    """Returns the interface's first address, or "" if this host lacks the interface or it is a loopback one."""
     try:
         host = _core.own_hosts(interface)[0]
     except errors.InvalidArgument:
@@ -334,11 +358,11 @@ def _rail_of(interface: str) -> str:
 
 
 def forget_links() -> None:
-    """The next group makes a new link: in those that there are, the others count this process as lost."""
+    """Forgets all links, whose peers count this process as lost, so that the next group makes a new one."""
     _links.clear()
 
 
 def linger() -> None:
-    """At exit: until what this process has sent has arrived."""
+    """Waits at exit until all data that this process has sent have arrived."""
     for link in list(_links.values()):
         link.linger()

@@ -1,10 +1,10 @@
-"""Ranks that meet at rank 0, without MPI and without torch.
+"""A rendezvous over TCP at rank 0, which needs neither MPI nor torch.
 
 Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
 and gets those of all. A rank that comes when the job is under way is redirected (membership/redirect_server.py).
 
-In a job of more than 16 ranks, rank 0 keeps a few. It takes the first round's bytes from each of the others, names a
-parent (placement.py), and hangs up when the rank is there. All else goes by that tree (tree.py).
+In a job of more than 16 ranks, rank 0 keeps only a few connections. It takes the first round's bytes from each other
+rank, assigns it a parent (placement.py), and disconnects once the rank has attached. The rest uses that tree (tree.py).
 """
 
 import errno
@@ -22,7 +22,7 @@ from ...errors import Error, Timeout, TransportError
 from ..control.connection import Connection, Refused
 from ..control.dial import dial
 from ..control.route import LISTENER_REMEDIES
-from ..control.server import PATIENCE, Handler, Listener
+from ..control.server import PEER_TIMEOUT, Handler, Listener
 from ..control.shared_port import announced_hosts, shared_port, shared_port_at
 from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
@@ -37,13 +37,13 @@ from .rendezvous import FEW, Rendezvous, listed
 from .tcp_link import make_room, network_namespace
 from .tree import GRACE, Tree
 
-_PATIENCE = 10.0  # seconds between two warnings about ranks that have not come
-_QUEUE = 0.05  # seconds that a caller may have to wait for each rank before it, where they share a few cores
-_PAUSE = 0.02  # seconds between two attempts at the port
-_LOOK = 0.1  # seconds after which a wait looks at the time
-_RIVAL = 1.0  # seconds for whoever has the port to answer a greeting, and between two attempts
-_OTHER_KEY = 10.0  # seconds without an arrival after which a refused rank is taken to be one of the missing
-_MOVING = 32  # ranks on the way to their parents, at which rank 0 accepts no more
+_WARNING_INTERVAL = 10.0  # seconds between two warnings about ranks that have not come
+_WAIT_PER_RANK = 0.05  # seconds that a caller may have to wait for each rank before it, where they share a few cores
+_BIND_INTERVAL = 0.02  # seconds between two attempts at the port
+_POLL_INTERVAL = 0.1  # seconds between two checks of the deadline
+_RIVAL_TIMEOUT = 1.0  # seconds for the port's owner to answer a greeting, and between two greetings
+_REFUSED_RANK_TIMEOUT = 10.0  # seconds without an arrival after which a refused rank is taken to be one of the missing
+_MOST_MOVING = 32  # Rank 0 stops accepting while this many ranks are connecting to their parents.
 
 
 def listen_at(
@@ -53,14 +53,14 @@ def listen_at(
     handler: Handler,
     ended: Callable[[Connection], object] | None = None,
 ) -> Listener:
-    """Where ranks look for rank 0. Those of other machines may come by any interface. Raises OSError."""
+    """Opens rank 0's rendezvous listener. Ranks of other machines may use any interface. Raises OSError."""
     shared = (shared_port(ports) if job.inner else shared_port_at(ports, job.port)) if ports else None
     bound = shared.inner(job.inner) if shared else bind(job.host if is_loopback(job.host) else "", job.port)
     return Listener(bound, "rendezvous", key, handler, ended=ended, shares_key=True)
 
 
 class TcpRendezvous(Rendezvous):
-    """Rank `job.rank` of `job.size`. timeout: seconds that a round may take.
+    """The TCP rendezvous of rank `job.rank` among `job.size` ranks. timeout: seconds that a round may take.
 
     key: if it is unknown, rank 0 draws it for a loopback address, and else takes the user's, or none if it does not
     encrypt. The ranks of its user on its machine learn it.
@@ -87,23 +87,25 @@ class TcpRendezvous(Rendezvous):
             key or Key(),
             0 if is_loopback(job.host) else linger,
         )
-        self._connections: dict[int, Connection] = {}  # rank 0: of the others; else: the one to rank 0
+        # Rank 0 has one to each other rank, and the others have one to rank 0.
+        self._connections: dict[int, Connection] = {}
         self._listener: Listener | None = None
         # Requests to rank 0, by name; the name "" says that the connection has ended.
-        self._heard: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
-        self._is_heard = False  # by rank 0
+        self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
+        self._is_acknowledged = False  # Rank 0 has acknowledged this rank.
         self._identity = Identity.own(job)
         self._identities: dict[Connection, Identity] = {}
-        # Rank 0 has them until the first round is complete.
+        # Rank 0 keeps the applicants until the first round is complete.
         self._applicants: Applicants | None = Applicants(job, self._identity, min(DOUBT, timeout / 2))
-        self._ports, self._progress = ports, time.monotonic()  # when a rank last made room for another
+        # _last_progress is the time at which a rank last moved to its parent and so freed a descriptor.
+        self._ports, self._last_progress = ports, time.monotonic()
         self._node = (network_namespace() or socket.gethostname()) if self.size > FEW else ""
         self._placement = Placement(self._node)
         self._offers: dict[Connection, Offer] = {}
-        self._gone: set[Connection] = set()  # to their parents
+        self._moved: set[Connection] = set()  # ranks that have moved to their parents
         self._tree: Tree | None = None  # At rank 0 it begins with the second round.
-        self._place = f"{job.host}:{job.port}" + f"/{job.inner}" * bool(job.inner)
-        self._begin = time.monotonic()
+        self._root_address = f"{job.host}:{job.port}" + f"/{job.inner}" * bool(job.inner)
+        self._round_start = time.monotonic()
         note(State.BEGINNING)
         log.info("init: rank %d is waiting for the other ranks", self.rank)
         make_room(self.size)
@@ -112,10 +114,10 @@ class TcpRendezvous(Rendezvous):
         if self.rank == job.root:
             self._listener = self._listen(self._key, ports)
         else:
-            self._connections[0] = self._call(self._key)
+            self._connections[0] = self._connect_to_root(self._key)
 
     def close(self) -> None:
-        """Whoever still waits for this rank hears that it has ended."""
+        """Closes all connections, so that ranks that still wait for this one see that it has ended."""
         if self._tree:
             self._tree.close()
         if self._listener:
@@ -125,22 +127,22 @@ class TcpRendezvous(Rendezvous):
 
     __del__ = close
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        self._begin = time.monotonic()
+    def allgather(self, data: bytes) -> list[bytes]:
+        self._round_start = time.monotonic()
         if self._tree:
-            return self._tree.allgather(mine)
+            return self._tree.allgather(data)
         try:
-            return self._gather(mine) if self._listener else self._ask(mine)
+            return self._gather(data) if self._listener else self._gather_from_root(data)
         except Error:  # a Timeout is an OSError as well
             raise
         except OSError as error:
             raise TransportError(f"init: rank {self.rank} lost the connection to the other ranks: {error}") from None
 
-    def _left(self) -> float:
-        return max(self._begin + self._timeout - time.monotonic(), 0.001)
+    def _seconds_left(self) -> float:
+        return max(self._round_start + self._timeout - time.monotonic(), 0.001)
 
     def _is_late(self) -> bool:
-        return time.monotonic() >= self._begin + self._timeout
+        return time.monotonic() >= self._round_start + self._timeout
 
     # ---- Rank 0
 
@@ -151,58 +153,65 @@ class TcpRendezvous(Rendezvous):
         own = key
         if key.kind == "unknown" and (key.encrypts or is_loopback(self._job.host)):
             own = key.with_secret_of(draw("local") if is_loopback(self._job.host) else user_key())
-        put = self._heard.put  # The listener must not keep this object alive.
-        greeting, warning = 0.0, self._begin + _PATIENCE
+        put = self._requests.put  # The listener must not keep this object alive.
+        greeting, warning = 0.0, self._round_start + _WARNING_INTERVAL
         while True:
             try:
-                return listen_at(self._job, ports, own, lambda *request: put(request), lambda it: put((it, "", b"")))
+                return listen_at(
+                    self._job, ports, own, lambda *request: put(request), lambda peer: put((peer, "", b""))
+                )
             except Error:
                 raise
-            except OSError as error:  # perhaps of a job that is about to end
-                sentence = f"init: rank {self.rank} cannot listen on port {self._job.port} for the rendezvous: "
-                sentence += error.strerror or str(error)
+            except OSError as error:  # The port may belong to a job that is about to end.
+                message = f"init: rank {self.rank} cannot listen on port {self._job.port} for the rendezvous: "
+                message += error.strerror or str(error)
                 if error.errno != errno.EADDRINUSE or self._is_late():
-                    raise TransportError(sentence) from None
+                    raise TransportError(message) from None
             if time.monotonic() > warning:
-                log.warning("%s", sentence)
-                warning = time.monotonic() + _PATIENCE
+                log.warning("%s", message)
+                warning = time.monotonic() + _WARNING_INTERVAL
             if time.monotonic() > greeting:
-                greeting = time.monotonic() + _RIVAL
+                greeting = time.monotonic() + _RIVAL_TIMEOUT
                 self._greet_rival(key)
-            time.sleep(_PAUSE)
+            time.sleep(_BIND_INTERVAL)
 
     def _greet_rival(self, key: Key) -> None:
-        """Tells a rank 0 that has the port of this second job, and waits until it has its own ranks, or has ended."""
+        """Announces this job to the rank 0 that holds the port, and waits until that has its ranks or has ended."""
         answer = AGAIN
-        with suppress(OSError, ValueError), closing(self._dial(key, min(self._left(), _RIVAL), once=True)) as rival:
-            rival.request("gather", b"", _RIVAL)
-            while (word := rival.receive(self._left())) == HEARD:
+        with (
+            suppress(OSError, ValueError),
+            closing(self._dial(key, min(self._seconds_left(), _RIVAL_TIMEOUT), once=True)) as rival,
+        ):
+            rival.request("gather", b"", _RIVAL_TIMEOUT)
+            while (message := rival.receive(self._seconds_left())) == HEARD:
                 pass
-            answer = word
+            answer = message
         if directions := Directions.unpack(answer):
             if directions.are_for(self.rank):
                 raise UnderWay(directions, self.rank)
         elif answer != AGAIN:
             raise error_in(answer)
 
-    def _gather(self, mine: bytes) -> list[bytes]:
+    def _gather(self, data: bytes) -> list[bytes]:
         assert self._listener
         bodies: dict[Connection, bytes] = {}
-        warning, heard = self._begin + _PATIENCE, self._begin
+        warning, last_request = self._round_start + _WARNING_INTERVAL, self._round_start
         try:
             while not self._is_complete(bodies):
                 with suppress(queue.Empty):
-                    self._hear(*self._heard.get(timeout=_LOOK), bodies)
-                    heard = time.monotonic()
-                self._want_no_refused_rank(bodies, heard)
-                self._listener.set_accepting(len(self._placement.moving) < _MOVING)
-                # Strangers have been dropped by then.
-                starves = min(self._listener.starved, time.monotonic() - self._progress) > PATIENCE + 1
-                if (self._is_late() or starves) and self._heard.empty() and not self._is_complete(bodies):
-                    raise self._lateness(bodies)
+                    self._handle_request(*self._requests.get(timeout=_POLL_INTERVAL), bodies)
+                    last_request = time.monotonic()
+                self._check_refused_ranks(bodies, last_request)
+                self._listener.set_accepting(len(self._placement.moving) < _MOST_MOVING)
+                # Unauthenticated connections have been dropped by then.
+                lacks_descriptors = (
+                    min(self._listener.starved, time.monotonic() - self._last_progress) > PEER_TIMEOUT + 1
+                )
+                if (self._is_late() or lacks_descriptors) and self._requests.empty() and not self._is_complete(bodies):
+                    raise self._timeout_error(bodies)
                 if time.monotonic() > warning:
                     log.warning("init: rank %d is waiting for rank %s", self.rank, self._missing(bodies))
-                    warning = time.monotonic() + _PATIENCE
+                    warning = time.monotonic() + _WARNING_INTERVAL
         except UnderWay as under_way:
             self._fail(under_way, under_way.directions.pack())
         except Error as error:
@@ -210,40 +219,45 @@ class TcpRendezvous(Rendezvous):
         self._listener.stop_listening()  # The port is free for the next world, or for torch's store.
         if self._applicants:
             self._connections = self._applicants.ranks
-            send_to(self._applicants.waiting.keys() - self._connections.values() - self._gone, AGAIN)
+            send_to(self._applicants.waiting.keys() - self._connections.values() - self._moved, AGAIN)
             self._applicants = None
             self._key.adopt(self._listener.key)
-        everything = [mine if rank == self.rank else bodies[self._connections[rank]] for rank in range(self.size)]
+        everything = [data if rank == self.rank else bodies[self._connections[rank]] for rank in range(self.size)]
         answer = pack_all(everything)
         if self.size > FEW:
             self._tree = Tree(self._job, self._timeout)
-            self._tree.children = [each for each in self._connections.values() if each not in self._gone]
+            self._tree.children = [each for each in self._connections.values() if each not in self._moved]
             for child in self._tree.children:
                 self._listener.release(child)
-            self._tree.pass_down(answer, self._begin + self._timeout)
+            self._tree.pass_down(answer, self._round_start + self._timeout)
         else:
             for connection in self._connections.values():
-                connection.send(answer, self._left())
+                connection.send(answer, self._seconds_left())
         return everything
 
-    def _want_no_refused_rank(self, bodies: dict[Connection, bytes], heard: float) -> None:
-        """A refused rank has ended, so its job cannot begin. With identities, callers of other jobs are expected."""
+    def _check_refused_ranks(self, bodies: dict[Connection, bytes], last_request: float) -> None:
+        """Raises TransportError if a missing rank seems to have been refused, and has therefore exited.
+
+        A job with identities is exempt, since it expects connections from other jobs.
+        """
         assert self._listener
         if not (self._applicants and self._listener.refused_rank) or (self._key.guard and self._key.guard.folder):
             return
         when, why = self._listener.refused_rank
-        if time.monotonic() > max(when, heard) + _OTHER_KEY and (missing := self._missing(bodies)):
+        if time.monotonic() > max(when, last_request) + _REFUSED_RANK_TIMEOUT and (missing := self._missing(bodies)):
             raise TransportError(f"init: rank {missing} did not arrive, and a caller was refused: {why}")
 
     def _is_complete(self, bodies: dict[Connection, bytes]) -> bool:
         if not self._applicants:
             return len(bodies) == self.size - 1
-        lingers = time.monotonic() < self._begin + min(self._linger, self._timeout / 2)
-        if lingers or not self._heard.empty() or any(map(self._applicants.counts, self._placement.moving)):
+        lingers = time.monotonic() < self._round_start + min(self._linger, self._timeout / 2)
+        if lingers or not self._requests.empty() or any(map(self._applicants.counts, self._placement.moving)):
             return False
         return self._applicants.are_complete()
 
-    def _hear(self, connection: Connection, request: str, body: bytes, bodies: dict[Connection, bytes]) -> None:
+    def _handle_request(
+        self, connection: Connection, request: str, body: bytes, bodies: dict[Connection, bytes]
+    ) -> None:
         is_rank = self._connections.get(connection.rank) is connection
         if request == "identify":
             with suppress(ValueError, TypeError):
@@ -260,7 +274,7 @@ class TcpRendezvous(Rendezvous):
                 self._register(connection, identity, offer)
             else:
                 send_to([connection], AGAIN)
-        elif request == "redirect":  # by a member of a job that is under way
+        elif request == "redirect":  # It comes from a member of a running job.
             directions = Directions.unpack(body)
             if self._applicants and connection.size == self.size and directions and directions.are_for(0):
                 raise UnderWay(directions, 0)
@@ -269,7 +283,7 @@ class TcpRendezvous(Rendezvous):
         elif request == "ended":
             with suppress(ValueError, TypeError, LookupError):
                 self._note_end(self._placement.registered[json.loads(body)[1]])
-        elif not request and connection not in self._gone:
+        elif not request and connection not in self._moved:
             self._note_end(connection)
 
     def _register(self, connection: Connection, identity: Identity, offer: Offer | None) -> None:
@@ -283,12 +297,12 @@ class TcpRendezvous(Rendezvous):
         send_to([connection], PARENT + parent.pack() if parent else HEARD)
 
     def _note_placed(self, connection: Connection, has_parent: bool) -> None:
-        """A rank that could not call its parent stays here."""
+        """Disconnects a rank that has reached its parent. One that could not stays with rank 0."""
         assert self._listener
         if has_parent and connection in self._placement.moving:
-            self._gone.add(connection)
+            self._moved.add(connection)
             self._listener.hang_up(connection)
-            self._progress = time.monotonic()
+            self._last_progress = time.monotonic()
         self._placement.moving.discard(connection)
 
     def _note_end(self, connection: Connection) -> None:
@@ -302,7 +316,7 @@ class TcpRendezvous(Rendezvous):
         there = bodies.keys() - self._placement.moving
         return listed(rank for rank in range(self.size) if rank != self.rank and ranks.get(rank) not in there)
 
-    def _lateness(self, bodies: dict[Connection, bytes]) -> Error:
+    def _timeout_error(self, bodies: dict[Connection, bytes]) -> Error:
         assert self._listener
         if self._listener.starved:
             return TransportError(
@@ -317,112 +331,120 @@ class TcpRendezvous(Rendezvous):
             "belong to one job; wanted the same PYCOLL_JOB_ID on them"
         )
 
-    def _fail(self, error: Error, word: bytes) -> NoReturn:
-        """Tells all who have come, and frees the port."""
+    def _fail(self, error: Error, message: bytes) -> NoReturn:
+        """Sends the failure to all ranks that have arrived, frees the port, and raises the error."""
         assert self._listener
         self._listener.stop_listening()
-        callers = set(self._applicants.waiting if self._applicants else self._connections.values()) - self._gone
+        callers = set(self._applicants.waiting if self._applicants else self._connections.values()) - self._moved
         if isinstance(error, Timeout):  # A second job that waits for the port has its own time.
             send_to(rivals := {each for each in callers if each.rank == self.rank}, AGAIN)
             callers -= rivals
-        send_to(callers, word)
+        send_to(callers, message)
         raise error
 
-    # ---- The others
+    # ---- The other ranks
 
     def _dial(self, key: Key, seconds: float, *, once: bool = False) -> Connection:
         caller = self.rank, self.size
-        connection = dial([self._place], key, seconds, caller=caller, once=once, fallbacks=self._fallbacks)
+        connection = dial([self._root_address], key, seconds, caller=caller, once=once, fallbacks=self._fallbacks)
         with suppress(OSError):  # The next request finds that out as well.
-            if self.size > FEW and not once:  # Rank 0 is woken once for all that this rank says at first.
+            # Corking sends this rank's first requests together, so that rank 0 wakes only once.
+            if self.size > FEW and not once:
                 connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
             connection.request("identify", self._identity.pack(), seconds)
         return connection
 
-    def _call(self, key: Key) -> Connection:
-        place, root = self._place, f"rank {self._job.root}"
+    def _connect_to_root(self, key: Key) -> Connection:
+        address, root = self._root_address, f"rank {self._job.root}"
         while True:
             try:
-                connection = self._dial(key, min(self._left(), max(_PATIENCE, _QUEUE * self.size)))
+                connection = self._dial(
+                    key, min(self._seconds_left(), max(_WARNING_INTERVAL, _WAIT_PER_RANK * self.size))
+                )
                 break
             except Refused as refusal:
-                raise TransportError(f"init: rank {self.rank} was refused by {root} at {place}: {refusal}") from None
+                raise TransportError(f"init: rank {self.rank} was refused by {root} at {address}: {refusal}") from None
             except TimeoutError as error:
                 why = str(error) + f"; {LISTENER_REMEDIES}" * (not is_loopback(self._job.host))
                 if self._is_late():
                     raise Timeout(
-                        f"init: rank {self.rank} could not connect to {root} at {place} within {self._timeout:g} s: "
+                        f"init: rank {self.rank} could not connect to {root} at {address} within {self._timeout:g} s: "
                         f"{why}"
                     ) from None
                 log.warning(
-                    "init: rank %d cannot connect to %s, where %s should be listening: %s", self.rank, place, root, why
+                    "init: rank %d cannot connect to %s, where %s should be listening: %s",
+                    self.rank,
+                    address,
+                    root,
+                    why,
                 )
             except OSError as error:
-                raise TransportError(f"init: rank {self.rank} cannot connect to {root} at {place}: {error}") from None
+                raise TransportError(f"init: rank {self.rank} cannot connect to {root} at {address}: {error}") from None
         if connection.key is key and key.kind == "unknown" and is_loopback(self._job.host):  # It has no key.
             connection.close()
             raise TransportError(
-                f"init: rank {self.rank} found a job of another user at {place}, wanted one of its own user, or the "
+                f"init: rank {self.rank} found a job of another user at {address}, wanted one of its own user, or the "
                 "same PYCOLL_SECRET on all ranks"
             )
         return connection
 
-    def _answer_to(self, mine: bytes) -> bytes:
+    def _request_answer(self, data: bytes) -> bytes:
         connection = self._connections[0]
         try:
             if self.size > FEW:
                 self._tree = Tree(self._job, self._timeout)
                 offer = self._tree.offer(connection, self._node, self._ports)
-                connection.request("offer", json.dumps(offer).encode(), self._left())
-            connection.request("gather", mine, self._left())
+                connection.request("offer", json.dumps(offer).encode(), self._seconds_left())
+            connection.request("gather", data, self._seconds_left())
             if self._tree:
                 connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
             # At its own deadline rank 0 says who is late.
-            while (answer := connection.receive(self._left() + GRACE)) == HEARD or answer.startswith(PARENT):
-                self._is_heard = True
+            while (answer := connection.receive(self._seconds_left() + GRACE)) == HEARD or answer.startswith(PARENT):
+                self._is_acknowledged = True
                 if self._tree:
                     answer = self._answer_by_tree(self._tree, answer)
                     break
-            self._is_heard &= answer != AGAIN
+            self._is_acknowledged &= answer != AGAIN
             return answer
         except Error:
             raise
         except ConnectionError:
-            if self._is_heard:
+            if self._is_acknowledged:
                 raise
             return AGAIN
         except TimeoutError:
             raise Timeout(
                 f"init: rank {self._job.root} has not answered rank {self.rank} within {self._timeout:g} s"
             ) from None
-        except ValueError as strange:
-            raise TransportError(f"init: rank {self.rank} got a malformed message from rank 0: {strange}") from None
+        except ValueError as error:
+            raise TransportError(f"init: rank {self.rank} got a malformed message from rank 0: {error}") from None
 
-    def _answer_by_tree(self, tree: Tree, word: bytes) -> bytes:
-        """word: with which rank 0 has registered this rank."""
-        root, until = self._connections[0], self._begin + self._timeout
-        has_parent = word != HEARD and tree.attach(Parent(*json.loads(word[1:])), root.key, self._timeout)
-        if word != HEARD:
-            with suppress(OSError):  # Its last words are still to be read.
-                root.request("placed", tree.token.encode() * has_parent, self._left())
+    def _answer_by_tree(self, tree: Tree, message: bytes) -> bytes:
+        """Attaches to the tree and returns the first round's answer. message: rank 0's acknowledgement of this rank."""
+        root, deadline = self._connections[0], self._round_start + self._timeout
+        has_parent = message != HEARD and tree.attach(Parent(*json.loads(message[1:])), root.key, self._timeout)
+        if message != HEARD:
+            with suppress(OSError):  # Its final message may still be waiting to be read.
+                root.request("placed", tree.token.encode() * has_parent, self._seconds_left())
         if has_parent:
             # Until rank 0 hangs up, an error may have passed the parent before this rank was there.
             with closing(root), suppress(ConnectionError):
-                return tree.pass_down(root.receive(self._left() + GRACE), until)
+                return tree.pass_down(root.receive(self._seconds_left() + GRACE), deadline)
         else:
             tree.parent = root
-        return tree.first_answer(until)
+        return tree.first_answer(deadline)
 
-    def _ask(self, mine: bytes) -> list[bytes]:
-        while (answer := self._answer_to(mine)) == AGAIN:
+    def _gather_from_root(self, data: bytes) -> list[bytes]:
+        while (answer := self._request_answer(data)) == AGAIN:
             self.close()
-            if self._left() < 3 * _LOOK:
+            if self._seconds_left() < 3 * _POLL_INTERVAL:
                 raise Timeout(
-                    f"init: rank {self.rank} found only rank 0 of another job at {self._place} within "
+                    f"init: rank {self.rank} found only rank 0 of another job at {self._root_address} within "
                     f"{self._timeout:g} s; wanted a port for each job, and the same PYCOLL_JOB_ID on its ranks"
                 )
-            time.sleep(min(_LOOK * max(1, self.size / FEW), self._left() / 3))  # The other rank 0 has its own to hear.
-            self._connections[0] = self._call(self._key)
+            # The other job's rank 0 is busy with its own ranks.
+            time.sleep(min(_POLL_INTERVAL * max(1, self.size / FEW), self._seconds_left() / 3))
+            self._connections[0] = self._connect_to_root(self._key)
         if directions := Directions.unpack(answer):
             raise UnderWay(directions, self.rank)
         everything = unpack_all(answer, self.size)

@@ -27,13 +27,17 @@ from .placement import Offer, Parent
 from .rendezvous import listed
 
 GRACE = 2.0  # seconds past its own deadline that a rank waits for rank 0 to say who is late
-_WARNINGS = 10.0  # seconds between two warnings about ranks that have not come
-_NEAR, _FAR = 10.0, 2.0  # seconds after which a parent on this node, and on another, counts as out of reach
-_NOTES = 1.0  # seconds between two notes on who is late, at most
+_WARNING_INTERVAL = 10.0  # seconds between two warnings about ranks that have not come
+# seconds after which a parent on this node, and on another, counts as out of reach
+_LOCAL_TIMEOUT, _REMOTE_TIMEOUT = 10.0, 2.0
+_REPORT_INTERVAL = 1.0  # the longest time in seconds between two reports of late ranks
 
 
 class Tree:
-    """timeout: seconds that a round may take. Methods that wait raise Error, after they have passed it on."""
+    """One rank's connections in the rendezvous tree.
+
+    timeout: seconds that a round may take. Methods that wait raise Error, after they have passed it on.
+    """
 
     def __init__(self, job: Job, timeout: float) -> None:
         self._job, self._timeout = job, timeout
@@ -43,9 +47,9 @@ class Tree:
         # A caller that has not confirmed with its token may have given up on this rank, and stayed with rank 0.
         self._unconfirmed: set[Connection] = set()
         self._tokens: dict[Connection, str] = {}
-        self._callers: queue.SimpleQueue[Connection] = queue.SimpleQueue()  # from the control server's thread
+        self._callers: queue.SimpleQueue[Connection] = queue.SimpleQueue()  # The control server's thread fills it.
         self._listener: Listener | None = None
-        self._wakeup: tuple[socket.socket, ...] = ()  # It gets a byte for each of those.
+        self._wakeup: tuple[socket.socket, ...] = ()  # This socket pair gets a byte for each new child.
 
     def close(self) -> None:
         self._stop_listening()
@@ -61,7 +65,7 @@ class Tree:
             host = root.socket.getsockname()[0]
             shared = shared_port(ports) if ports else None
             bound: socket.socket | Inner = shared.inner() if shared else bind(host)
-            self._listener = Listener(bound, "rendezvous", root.key.derived(self.token), self._take)
+            self._listener = Listener(bound, "rendezvous", root.key.derived(self.token), self._accept_child)
         except (OSError, Error) as error:  # If the job needs what is lacking here, a later step says so on all ranks.
             log.debug("init: rank %d cannot relay the rendezvous for other ranks: %s", self._job.rank, error)
             return Offer(node, "", self.token, False)
@@ -70,8 +74,8 @@ class Tree:
         return Offer(node, f"{host}:{self._listener.port}", self.token, not is_loopback(host))
 
     def attach(self, parent: Parent, key: Key, seconds: float) -> bool:
-        """False if the parent cannot be called."""
-        seconds, job = min(seconds / 4, _NEAR if parent.is_near else _FAR), self._job
+        """Connects to the parent. Returns False if it cannot be reached."""
+        seconds, job = min(seconds / 4, _LOCAL_TIMEOUT if parent.is_near else _REMOTE_TIMEOUT), self._job
         try:
             with ExitStack() as failure:
                 own = key.derived(parent.token)
@@ -88,27 +92,30 @@ class Tree:
         self.parent, self._parent_rank = connection, parent.rank
         return True
 
-    def first_answer(self, until: float) -> bytes:
-        """Rank 0's, whatever it is. It decides what the end of a rank means, which may be of another job."""
+    def first_answer(self, deadline: float) -> bytes:
+        """Waits for rank 0's answer to the first round and forwards it to the children.
+
+        A rank that exits is only reported to rank 0, since it may belong to another job.
+        """
         try:
-            while time.monotonic() < until + GRACE:
-                for connection, name, body in self._hear(until + GRACE):
+            while time.monotonic() < deadline + GRACE:
+                for connection, name, body in self._poll(deadline + GRACE):
                     if connection is self.parent:
-                        return self.pass_down(body, until)
+                        return self.pass_down(body, deadline)
                     if name == "ended":
-                        self._tell_parent(name, body)
-            raise self._unanswered()
+                        self._send_to_parent(name, body)
+            raise self._timeout_error()
         except Error as error:
-            self.pass_down(pack_error(error), until)
+            self.pass_down(pack_error(error), deadline)
             raise
 
-    def pass_down(self, answer: bytes, until: float) -> bytes:
-        """Returns the answer. No child comes after it."""
+    def pass_down(self, answer: bytes, deadline: float) -> bytes:
+        """Stops accepting children, sends them the answer, and returns it."""
         self._stop_listening()
-        send_to(self.children, answer, max(until - time.monotonic(), 1))
+        send_to(self.children, answer, max(deadline - time.monotonic(), 1))
         return answer
 
-    def _take(self, caller: Connection, request: str, _: bytes) -> None:
+    def _accept_child(self, caller: Connection, request: str, _: bytes) -> None:
         if request != "attach" or not (listener := self._listener):
             raise ValueError("it is not a child of this rank")
         listener.release(caller)
@@ -132,58 +139,58 @@ class Tree:
 
     # ---- Later rounds
 
-    def allgather(self, mine: bytes) -> list[bytes]:
-        until = time.monotonic() + self._timeout
+    def allgather(self, data: bytes) -> list[bytes]:
+        deadline = time.monotonic() + self._timeout
         try:
-            records = pack_record(self._job.rank, mine) + self._gather(until)
+            records = pack_record(self._job.rank, data) + self._gather(deadline)
             if self.parent:
-                self._tell_parent("gather", records, until - time.monotonic())
-                answer = self._await_answer(until)
+                self._send_to_parent("gather", records, deadline - time.monotonic())
+                answer = self._await_answer(deadline)
             else:
                 answer = pack_all(in_order(records, self._job.size))
         except Error as error:
-            self._tell_parent("failed", self.pass_down(pack_error(error), 0))
+            self._send_to_parent("failed", self.pass_down(pack_error(error), 0))
             raise
-        return unpack_all(self.pass_down(answer, until), self._job.size)
+        return unpack_all(self.pass_down(answer, deadline), self._job.size)
 
-    def _gather(self, until: float) -> bytes:
-        """The records of all below this rank. Meanwhile its parent is told who is late, for rank 0 to name."""
+    def _gather(self, deadline: float) -> bytes:
+        """Returns the records of all descendants. Meanwhile it reports late ranks to the parent, for rank 0 to name."""
         bodies: dict[Connection, bytes] = {}
-        late: dict[Connection, list[int]] = {}  # what children have said
-        interval = min(_NOTES, self._timeout / 16)
+        late: dict[Connection, list[int]] = {}  # the late ranks that each child has reported
+        interval = min(_REPORT_INTERVAL, self._timeout / 16)
         reported: list[int] = []
-        look, warning = time.monotonic() + interval, time.monotonic() + _WARNINGS
+        next_report, warning = time.monotonic() + interval, time.monotonic() + _WARNING_INTERVAL
         while len(bodies) < len(self.children):
-            for connection, name, body in self._hear(look):
+            for connection, name, body in self._poll(next_report):
                 self._raise_failure(connection, name, body)
                 if name == "gather":
                     bodies[connection] = body
                 elif name == "late":
                     late[connection] = json.loads(body)
             waiting = [child for child in self.children if child not in bodies]
-            if not waiting or (now := time.monotonic()) < look:
+            if not waiting or (now := time.monotonic()) < next_report:
                 continue
-            look = now + interval
+            next_report = now + interval
             missing = [rank for child in waiting for rank in late.get(child, [child.rank])]
-            if now > until + GRACE * bool(self.parent):
+            if now > deadline + GRACE * bool(self.parent):
                 raise Timeout(f"init: rank {listed(missing)} did not arrive within {self._timeout:g} s")
             if missing != reported:
-                self._tell_parent("late", json.dumps(reported := missing).encode())
+                self._send_to_parent("late", json.dumps(reported := missing).encode())
             if now > warning and not self.parent:
                 log.warning("init: rank %d is waiting for rank %s", self._job.rank, listed(missing))
-                warning = now + _WARNINGS
+                warning = now + _WARNING_INTERVAL
         return b"".join(bodies.values())
 
-    def _await_answer(self, until: float) -> bytes:
-        while time.monotonic() < until + GRACE:
-            for connection, name, body in self._hear(until + GRACE):
+    def _await_answer(self, deadline: float) -> bytes:
+        while time.monotonic() < deadline + GRACE:
+            for connection, name, body in self._poll(deadline + GRACE):
                 if connection is self.parent:
                     return body
                 self._raise_failure(connection, name, body)
-        raise self._unanswered()
+        raise self._timeout_error()
 
     def _raise_failure(self, connection: Connection, name: str, body: bytes) -> None:
-        """Before this rank has sent its records, its parent has nothing but an error to say."""
+        """Raises the failure that a message reports. Until it has this rank's records, the parent sends only errors."""
         if connection is self.parent or name == "failed":
             raise error_in(body)
         if name == "ended":
@@ -192,33 +199,36 @@ class Tree:
     # ---- Messages
 
     def _connections(self) -> list[Connection]:
-        """The parent is first: once it has sent an error, the ends of others are no news."""
+        """Returns the parent's connection and then the children's.
+
+        The parent comes first because its error explains why other connections have closed.
+        """
         return [self.parent, *self.children] if self.parent else list(self.children)
 
-    def _tell_parent(self, name: str, body: bytes, seconds: float = 1) -> None:
+    def _send_to_parent(self, name: str, body: bytes, seconds: float = 1) -> None:
         if self.parent:
-            with suppress(OSError):  # Its last words are still to be read.
+            with suppress(OSError):  # Its final message may still be waiting to be read.
                 self.parent.request(name, body, max(seconds, 1))
 
-    def _unanswered(self) -> Timeout:
+    def _timeout_error(self) -> Timeout:
         job = self._job
-        way = f", via rank {self._parent_rank}," * (self._parent_rank != job.root)
-        return Timeout(f"init: rank {job.root} has not answered rank {job.rank}{way} within {self._timeout:g} s")
+        via = f", via rank {self._parent_rank}," * (self._parent_rank != job.root)
+        return Timeout(f"init: rank {job.root} has not answered rank {job.rank}{via} within {self._timeout:g} s")
 
-    def _hear(self, until: float) -> Iterator[tuple[Connection, str, bytes]]:
-        """Waits once, unless something has been read already. The parent's answers have no name."""
+    def _poll(self, deadline: float) -> Iterator[tuple[Connection, str, bytes]]:
+        """Yields the buffered messages, or else polls once for new ones. The parent's answers have an empty name."""
         self._adopt_callers()
-        heard = False
+        has_messages = False
         for connection in self._connections():
             for message in self._messages(connection, is_readable=False):
-                heard = True
+                has_messages = True
                 yield message
-        if heard:
+        if has_messages:
             return
         poll, wakeup = select.poll(), self._wakeup[0] if self._listener else None
         for each in filter(None, [wakeup, *(connection.socket for connection in self._connections())]):
             poll.register(each, select.POLLIN)
-        readable = {fd for fd, _ in poll.poll(1000 * min(max(until - time.monotonic(), 0), 3600))}
+        readable = {fd for fd, _ in poll.poll(1000 * min(max(deadline - time.monotonic(), 0), 3600))}
         if wakeup and wakeup.fileno() in readable:
             wakeup.recv(4096)
         for connection in self._connections():
@@ -226,7 +236,7 @@ class Tree:
                 yield from self._messages(connection, is_readable=True)
 
     def _messages(self, connection: Connection, is_readable: bool) -> Iterator[tuple[Connection, str, bytes]]:
-        """The end of a child is given as the request "ended"."""
+        """Yields a connection's complete messages, and the request "ended" if a child has disconnected."""
         try:
             if is_readable or connection.closed:
                 connection.fill()
@@ -236,10 +246,10 @@ class Tree:
                     self._unconfirmed.discard(connection)
                     self._tokens[connection] = body.decode()
                 yield connection, name, body
-        except ValueError as strange:
+        except ValueError as error:
             other = self._parent_rank if connection is self.parent else connection.rank
             raise TransportError(
-                f"init: rank {self._job.rank} got a malformed message from rank {other}: {strange}"
+                f"init: rank {self._job.rank} got a malformed message from rank {other}: {error}"
             ) from None
         except OSError:
             if connection is self.parent:

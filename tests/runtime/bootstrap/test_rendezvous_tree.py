@@ -35,7 +35,7 @@ class Ranks:
         self.port, self._threads, self._own = free_port(), threads, threading.local()
         self.meetings: dict[tuple[str, int], TcpRendezvous] = {}
         monkeypatch.setattr(placement, "DEGREE", 2)
-        monkeypatch.setattr(tree, "_NOTES", 0.02)
+        monkeypatch.setattr(tree, "_REPORT_INTERVAL", 0.02)
         monkeypatch.setattr(command_line, "own", lambda: self._own.command)
 
     def start(self, ranks: Iterable[int], body: Callable[..., Any] = twice, command: str = "a") -> list[Future[Any]]:
@@ -144,7 +144,7 @@ def test_rank_0_names_who_is_late_far_below_it(ranks: Ranks, monkeypatch: pytest
         return meeting.allgather(b"%d" % meeting.rank)
 
     named = threading.Event()
-    monkeypatch.setattr(tree, "_WARNINGS", 0)
+    monkeypatch.setattr(tree, "_WARNING_INTERVAL", 0)
     monkeypatch.setattr(tree, "log", type("Log", (), {"warning": warn, "debug": print}))
     assert [each.result() for each in ranks.start(range(SIZE), body)] == [ALL] * SIZE
 
@@ -155,7 +155,7 @@ def test_two_large_jobs_at_one_port(ranks: Ranks, monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(tcp_rendezvous, "DOUBT", DEADLINE)
     first, second = ranks.start([0], says(b"a")), ranks.start(range(1, SIZE), says(b"b"), "b")
-    assert len(ranks.await_placed(SIZE - 1)._gone) == SIZE - 3
+    assert len(ranks.await_placed(SIZE - 1)._moved) == SIZE - 3
     first += ranks.start(range(1, SIZE), says(b"a"))
     assert [each.result() for each in first] == [{b"a"}] * SIZE
     assert [each.result() for each in second + ranks.start([0], says(b"b"), "b")] == [{b"b"}] * SIZE

@@ -87,7 +87,7 @@ class Counting:
 
 def test_many_ranks_read_a_few_keys_each(monkeypatch):
     monkeypatch.setattr(store_rendezvous, "DEGREE", 3)
-    monkeypatch.setattr(store_rendezvous, "_PATIENCE", 60)  # Naming who is late takes more keys.
+    monkeypatch.setattr(store_rendezvous, "_WARNING_INTERVAL", 60)  # Naming who is late takes more keys.
     store, size = dist.HashStore(), 30
     for word in ("first", "second"):  # The second group finds the hellos of the first.
         views = [Counting(store) for _ in range(size)]

@@ -222,7 +222,7 @@ def test_rank_0_with_few_descriptors(limit: str) -> None:
         if limit == "soft":
             assert len(meet(0)) == size
         else:
-            tcp_rendezvous.PATIENCE = -0.9
+            tcp_rendezvous.PEER_TIMEOUT = -0.9
             with pytest.raises(pycoll.TransportError, match=f"all 16 ranks: Too many open files; its limit is {few} "):
                 meet(0)
         comm.barrier()

@@ -177,13 +177,13 @@ def test_all_ranks_hear_that_their_keys_differ(start, monkeypatch):
             start()
         assert not isinstance(it.value, pycoll.Timeout)
 
-    def want_no_refused_rank(self, bodies, heard):  # Rank 1 has all the time to arrive.
+    def check_refused_ranks(self, bodies, heard):  # Rank 1 has all the time to arrive.
         return bodies and original(self, bodies, heard)
 
     prepare(start)
-    original = tcp_rendezvous.TcpRendezvous._want_no_refused_rank
-    monkeypatch.setattr(tcp_rendezvous.TcpRendezvous, "_want_no_refused_rank", want_no_refused_rank)
-    monkeypatch.setattr(tcp_rendezvous, "_OTHER_KEY", 0.1)
+    original = tcp_rendezvous.TcpRendezvous._check_refused_ranks
+    monkeypatch.setattr(tcp_rendezvous.TcpRendezvous, "_check_refused_ranks", check_refused_ranks)
+    monkeypatch.setattr(tcp_rendezvous, "_REFUSED_RANK_TIMEOUT", 0.1)
     run_on_hosts((0, 1, 2), body)
 
 
@@ -198,7 +198,7 @@ def test_one_rank_cannot_turn_encryption_off(start, allows_plaintext, monkeypatc
             start()
 
     prepare(start)
-    monkeypatch.setattr(tcp_rendezvous, "_OTHER_KEY", 0.1)
+    monkeypatch.setattr(tcp_rendezvous, "_REFUSED_RANK_TIMEOUT", 0.1)
     run_on_hosts((0, 1), body)
 
 
@@ -269,7 +269,7 @@ def test_top_sees_all_hosts_and_prometheus_needs_no_certificate():
             choice._certified = None  # It would import cryptography, and call in vain.
             for job in running_jobs()[0], choice.choose(Namespace(at=address, command="top")):
                 with closing(job):
-                    until(lambda job=job: sorted(job.look()) == [0, 1])
+                    until(lambda job=job: sorted(job.poll()) == [0, 1])
             assert b"barrier" not in capture.stop()
             with build_opener(ProxyHandler({})).open(
                 f"http://{Hosts.address(1)}:9500/metrics", timeout=DEADLINE
