@@ -1,1 +1,1 @@
-"""From one group to the next: survivors, newcomers, confirmation and recovery."""
+"""Changes a group's members: survivors, newcomers, confirmation and recovery."""

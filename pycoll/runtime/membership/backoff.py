@@ -1,15 +1,18 @@
-"""Keeps newcomers whose meeting has failed from holding up the members again and again."""
+"""Backs off newcomers whose join has failed, so that they do not hold up the members again and again."""
 
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_SHORTEST, _LONGEST = 0.25, 120.0  # seconds: the least that a failure counts for, and the longest pause
-_MOST = 1024  # newcomers that are remembered
+_SHORTEST_FAILURE, _LONGEST_PAUSE = 0.25, 120.0  # seconds: the least that a failure counts for, and the longest pause
+_MOST_NEWCOMERS = 1024  # newcomers that are remembered
 
 
 class Failure(NamedTuple):
-    """times: in a row. until: time.monotonic() at which the pause ends."""
+    """A newcomer's record of failed joins.
+
+    times: failures in a row. until: the time.monotonic() when its pause ends.
+    """
 
     times: int = 0
     until: float = 0.0
@@ -17,7 +20,7 @@ class Failure(NamedTuple):
 
 
 class Backoff:
-    """Newcomers are known by a name that stays the same when they are restarted."""
+    """The failed joins of newcomers, by a name that stays the same when they are restarted."""
 
     def __init__(self) -> None:
         self._failures: dict[str, Failure] = {}  # oldest first
@@ -26,15 +29,15 @@ class Backoff:
         return self._failures.get(name, Failure())
 
     def note_failure(self, names: Sequence[str], seconds: float, why: str) -> None:
-        """The pause is twice the `seconds` that the meeting took, and doubles with each further failure.
+        """Starts a pause of twice the `seconds` that the failed join took, which doubles with each further failure.
 
         It is half of that if there were several newcomers, most of whom will have done nothing wrong.
         """
         for name in set(names):
             times = self._failures.pop(name, Failure()).times + 1
-            pause = min(max(seconds, _SHORTEST) * 2 ** min(times - (len(names) > 1), 16), _LONGEST)
+            pause = min(max(seconds, _SHORTEST_FAILURE) * 2 ** min(times - (len(names) > 1), 16), _LONGEST_PAUSE)
             self._failures[name] = Failure(times, time.monotonic() + pause, why)
-        while len(self._failures) > _MOST:
+        while len(self._failures) > _MOST_NEWCOMERS:
             del self._failures[next(iter(self._failures))]
 
     def note_success(self, names: Sequence[str]) -> None:
@@ -43,7 +46,7 @@ class Backoff:
 
 
 class Candidate(NamedTuple):
-    """A newcomer whose pause is over. failures: in a row. waited: seconds since it knocked."""
+    """A newcomer whose pause is over. failures: failed joins in a row. waited: seconds since it asked to join."""
 
     name: str
     failures: int
@@ -51,9 +54,9 @@ class Candidate(NamedTuple):
 
 
 def choose(candidates: Sequence[Candidate]) -> list[int]:
-    """The indices of those to invite: all that have not failed, else the one that has waited longest.
+    """Returns the indices of the candidates to invite: all that have not failed, or else the longest waiting one.
 
-    One that has failed comes alone, so that it spoils no other's meeting.
+    One that has failed is invited alone, so that it cannot make the join of others fail.
     """
     indices = range(len(candidates))
     return [i for i in indices if not candidates[i].failures] or [max(indices, key=lambda i: candidates[i].waited)]

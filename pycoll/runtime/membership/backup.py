@@ -12,7 +12,7 @@ from ...errors import InvalidArgument
 
 
 class Kept:
-    """Of the arrays last given to keep(). Host memory is used again where the next ones are like them.
+    """Backup copies of the arrays last given to keep(). Host buffers are reused if the next arrays match them.
 
     Arrays of a CUDA device are copied and restored in the order of their current streams.
     """
@@ -23,13 +23,13 @@ class Kept:
         self._backups: list[Backup] = []
 
     def keep(self, arrays: Sequence[Any], timeout: float = 300.0) -> None:
-        """Remembers what is in them. timeout: of a copy of a device's array that has no stream."""
+        """Copies the arrays' contents. timeout: for copying a device array that has no stream."""
         # A tensor without storage cannot be copied, and the operation refuses it.
         self._arrays = [_writable(array) for array in arrays if not _is_foreign(array) and not lacks_storage(array)]
         copies = self._copies
         self._copies = []
         for i, array in enumerate(self._arrays):
-            copy = copies[i] if i < len(copies) and _is_like(copies[i], array) else None
+            copy = copies[i] if i < len(copies) and _has_same_type_and_shape(copies[i], array) else None
             if copy is None:
                 copy = array.clone() if hasattr(array, "clone") else array.copy()
             else:
@@ -41,14 +41,14 @@ class Kept:
                 self._backups.append(Backup(array, timeout))
 
     def restore(self) -> None:
-        """Makes the arrays what they were."""
+        """Writes the saved contents back into the arrays."""
         for array, copy in zip(self._arrays, self._copies, strict=False):  # There may be copies of released arrays.
             _copy_into(array, copy)
         for backup in self._backups:
             backup.restore()
 
     def release(self) -> None:
-        """Lets go of the arrays, and of copies on devices: the next ones may be made on other streams."""
+        """Drops the arrays, and the copies on devices, since the next copies may be made on other streams."""
         self._arrays, self._backups = [], []
         self._copies = [copy for copy in self._copies if not getattr(copy, "is_cuda", False)]
 
@@ -61,11 +61,11 @@ def overlap(one: Any, other: Any) -> bool:
         return bool(one.untyped_storage().data_ptr() == other.untyped_storage().data_ptr())
     if isinstance(one, np.ndarray) and isinstance(other, np.ndarray):
         return np.may_share_memory(one, other)
-    return True  # not known
+    return True  # Overlap cannot be ruled out.
 
 
 def _is_foreign(array: Any) -> bool:
-    """True of arrays of other libraries than NumPy and torch, which have no common way to be copied."""
+    """Whether an array is from a library other than NumPy and torch. Those have no common way to copy."""
     if isinstance(array, np.ndarray) or torch_of(array):
         return False
     return hasattr(array, "__cuda_array_interface__") or hasattr(array, "__dlpack__")
@@ -75,7 +75,7 @@ def _writable(array: Any) -> Any:
     return array if hasattr(array, "dtype") else np.asarray(memoryview(array))
 
 
-def _is_like(one: Any, other: Any) -> bool:
+def _has_same_type_and_shape(one: Any, other: Any) -> bool:
     return (
         type(one) is type(other)
         and one.dtype == other.dtype

@@ -1,4 +1,4 @@
-"""What this package needs of a communicator. comm/ has the class, and imports this package."""
+"""The communicator interface that this package needs. comm/ has the class, and imports this package."""
 
 from collections.abc import Collection
 from typing import Any, Protocol
@@ -10,7 +10,7 @@ from ..messages import communicator
 
 
 class Communicator(communicator.Communicator, Protocol):
-    """The private names here are the only ones that this package may use."""
+    """The communicator as this package sees it, including the only private names that it may use."""
 
     _settings: Settings
     _roster: Roster

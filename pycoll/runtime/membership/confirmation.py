@@ -1,8 +1,8 @@
 """A barrier that all survivors of a loss pass, or none. docs/membership-protocol.md says why that holds.
 
-It has two halves. Who is through the first one knows that all have come; who is through the second one, that all know.
-Those who are interrupted in either ask each other whether any of them knows. They do so on a spare communicator, which
-all other ranks give up before they wait for survivors: so these need not answer, whatever they have gone on to.
+It has two phases. After the first, a rank knows that all have arrived, and after the second, that all know this.
+Ranks that are interrupted in either phase ask each other whether any of them has passed the first. They do so on a
+spare communicator, which all other ranks close before they wait for survivors. So those need not answer.
 """
 
 import time
@@ -18,80 +18,86 @@ from .survivors import Survivors
 LOSSES = (PeerFailed, Timeout)
 
 
-class _Spare:
+class _SpareCommunicator:
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
-        self.known = 0  # confirmations since it was made, to which this rank knows that all have come
+        self.known = 0  # how many confirmations since its creation this rank knows that all ranks have reached
 
 
-#: Of communicators that are in no confirmation. A spare belongs to the thread that takes it out.
-_spares: weakref.WeakKeyDictionary[Communicator, _Spare] = weakref.WeakKeyDictionary()
-_given_up = 0  # how often all of them were
+#: The spares of communicators that are in no confirmation. A spare belongs to the thread that takes it out.
+_spares: weakref.WeakKeyDictionary[Communicator, _SpareCommunicator] = weakref.WeakKeyDictionary()
+_give_up_count = 0  # how often give_up_spares() has run
 
 
 def confirm(comm: Communicator) -> None:
-    """Returns on all survivors, once all ranks have come; or raises the loss on all that have. Collective.
+    """Waits for all ranks, and then either returns on all survivors or raises the loss on all of them. Collective.
 
     Where it returns in spite of a loss, the communicator's next operation raises that.
     """
     if comm.size == 1:
         return
-    given_up, spare = _given_up, _spares.pop(comm, None)
+    given_up, spare = _give_up_count, _spares.pop(comm, None)
     number = spare.known + 1 if spare else 1
     try:
         while comm.allreduce(np.array([spare is None], np.uint8), "max")[0] or spare is None:
             if spare:
                 spare.comm.close()
-            spare, number = None, 1  # also if no other one can be made
+            spare, number = None, 1  # These values must hold even if making a new spare fails.
             spare = _make_spare(comm)
         spare.known = number
         comm.barrier()
     except LOSSES:
-        if spare is None or _most_known(comm, spare) < number:
+        if spare is None or _highest_confirmation(comm, spare) < number:
             raise
     finally:
         if spare and not spare.comm.closed:
             _spares[comm] = spare
-            if given_up != _given_up:  # by another thread
+            if given_up != _give_up_count:  # Another thread has given up all spares meanwhile.
                 give_up_spare(comm)
 
 
 def give_up_spare(comm: Communicator) -> None:
-    """Nobody waits for this rank's word on the communicator's confirmations so far. The next one makes a new spare."""
+    """Closes a communicator's spare, so that nobody waits for this rank's answer about past confirmations.
+
+    The next confirmation makes a new spare.
+    """
     if spare := _spares.pop(comm, None):
         spare.comm.close()
 
 
 def give_up_spares() -> None:
-    """The same for all communicators of this process."""
-    global _given_up
-    _given_up += 1
-    with suppress(KeyError):  # none is left
+    """Closes the spares of all communicators of this process."""
+    global _give_up_count
+    _give_up_count += 1
+    with suppress(KeyError):  # No spare is left.
         while True:
             _spares.popitem()[1].comm.close()
 
 
-def _make_spare(comm: Communicator) -> _Spare:
+def _make_spare(comm: Communicator) -> _SpareCommunicator:
     spare = comm.dup()
     try:
-        comm.barrier()  # nobody may wait there for a rank that has none to give up
+        comm.barrier()  # Nobody may wait on the spare for a rank that does not have it yet, and so cannot close it.
     except BaseException:
         spare.close()
         raise
-    return _Spare(spare)
+    return _SpareCommunicator(spare)
 
 
-def _most_known(comm: Communicator, spare: _Spare) -> int:
-    """Of all that were interrupted, or 0 if they decide without this rank. Uses the spare up."""
+def _highest_confirmation(comm: Communicator, spare: _SpareCommunicator) -> int:
+    """Returns the highest `known` among the interrupted ranks, or 0 if they decide without this rank.
+
+    It uses up the spare.
+    """
     give_up_spares()
-    deadline = time.monotonic() + comm.timeout / 2  # others may wait in shrink() already
+    deadline = time.monotonic() + comm.timeout / 2  # Others may be waiting in shrink() already.
     known, survivors = spare.known, Survivors(spare.comm, optional=True)
     try:
         while True:
-            with suppress(PeerFailed):  # one more
+            with suppress(PeerFailed):  # After a further loss, the survivors try again.
                 survivors.agree(deadline)
                 known = max(map(int, survivors.allgather(b"%d" % known)))
-                survivors.allgather(b"")  # nobody leaves before all know the same
+                survivors.allgather(b"")  # Nobody leaves before all have the same value.
                 return known
     except Timeout:
         return known  # Some rank was not interrupted here, so all know the same.

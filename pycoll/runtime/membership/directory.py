@@ -1,5 +1,4 @@
-"""What a member knows of the others, so that lost ranks find their way back: their join addresses, and which of the
-job's first ranks they are."""
+"""A member's directory of the others' join addresses and initial ranks, by which lost ranks find their way back."""
 
 import json
 import socket
@@ -15,12 +14,12 @@ from . import former_members
 from .prober import own_host
 from .redirect_server import RedirectServer
 
-_MOST = 32  # addresses in directions
+_MOST_ADDRESSES = 32  # addresses in a redirect
 
 
-class _Card(NamedTuple):
+class _Entry(NamedTuple):
     address: str
-    rank: int | None  # that it was started as; None if it has no rendezvous address
+    rank: int | None  # the rank that it was started as; None if it has no rendezvous address
     program: str
     rendezvous: tuple[str, int, int] | None  # host, port, and the number of first ranks
     host: str = ""  # own_host()
@@ -33,8 +32,9 @@ def _host_of(address: str) -> str:
 
 
 class Directory:
-    """Of the member whose join server is at `address`. job: what it was started as, if ranks met at rank 0.
+    """The directory kept by the member whose join server is at `address`.
 
+    job: what that member was started as, if the ranks met at rank 0.
     routes: all numeric addresses of that server.
     """
 
@@ -43,22 +43,22 @@ class Directory:
     ) -> None:
         self.host = own_host()
         rank, rendezvous = (job.rank, (job.host, job.port, job.size)) if job else (None, None)
-        self._own = _Card(address, rank, program(), rendezvous, self.host, socket.gethostname(), routes)
+        self._own = _Entry(address, rank, program(), rendezvous, self.host, socket.gethostname(), routes)
         self._job, self._key, self._ports = job, key, ports
-        self._remembered: list[str] = []
-        self._cards: dict[int, _Card] = {}  # by member number; replaced, never changed
+        self._saved_addresses: list[str] = []
+        self._cards: dict[int, _Entry] = {}  # by member number; replaced, never changed
         self._programs: dict[int, str] = {}  # by first rank, also of those that are gone
-        self._first_host = ""  # where rank 0 takes newcomers, or did
+        self._first_host = ""  # the host at which rank 0 accepts newcomers, or last did
         self._redirect: RedirectServer | None = None
 
     def card(self) -> bytes:
-        """For the other members' learn()."""
+        """Returns this member's serialized entry, for the other members' learn()."""
         return json.dumps(self._own).encode()
 
     def learn(self, cards: Mapping[int, bytes]) -> None:
-        """cards: of all members, by their numbers."""
+        """Replaces the directory's entries. cards: every member's card(), by member number."""
         parsed = json.loads(b"[%b]" % b",".join(cards.values()))
-        self._cards = {member: _Card(*card) for member, card in zip(cards, parsed, strict=True)}
+        self._cards = {member: _Entry(*card) for member, card in zip(cards, parsed, strict=True)}
         for card in self._cards.values():
             if card.rendezvous and not self._own.rendezvous:
                 self._own = self._own._replace(rendezvous=card.rendezvous)
@@ -66,18 +66,21 @@ class Directory:
                 self._programs[card.rank] = card.program
             if card.rank == 0:
                 self._first_host = _host_of(card.address)
-        self._remember()
+        self._save_addresses()
 
     def knows(self, members: Sequence[int]) -> bool:
-        """Whether it has the cards of all these."""
+        """Whether the directory has entries for all these members."""
         return all(member in self._cards for member in members)
 
     def others(self) -> list[str]:
-        """The addresses of the other members' join servers."""
+        """Returns the addresses of the other members' join servers."""
         return [card.address for card in self._cards.values() if card.address != self._own.address]
 
     def hosts(self) -> dict[str, tuple[str, Sequence[str]]]:
-        """The name and the routes of each host's first member. Before the first grow(), only this member is known."""
+        """Returns the name and the routes of each host's first member.
+
+        Before the first grow(), only this member is known.
+        """
         first = {card.host: (member, card) for member, card in reversed(self._cards.items())}
         hosts = {host: (f"rank {n} on host {card.hostname}", card.routes) for host, (n, card) in first.items()}
         return hosts or {self.host: (f"host {self._own.hostname}", self._own.routes)}
@@ -87,12 +90,15 @@ class Directory:
         return first.address == self._own.address
 
     def update(self, members: Sequence[int]) -> None:
-        """These are the members now. While a first rank is missing, the rendezvous address leads to them."""
+        """Keeps only these members' entries.
+
+        While an initial rank is missing, the rendezvous address redirects to them.
+        """
         if not self.knows(members):
             return
         self._cards = {member: self._cards[member] for member in members}
-        self._remember()
-        if not (self._own.rendezvous and self._redirects() and self._vacancies()):
+        self._save_addresses()
+        if not (self._own.rendezvous and self._serves_redirects() and self._vacancies()):
             self._end_redirect()
         elif self._redirect is None:
             host, port, size = self._own.rendezvous
@@ -100,27 +106,31 @@ class Directory:
             self._redirect = RedirectServer(job, self._ports, self._key, self.directions)
 
     def directions(self) -> Directions:
-        return Directions([self._own.address, *self.others()][:_MOST], self._vacancies())
+        return Directions([self._own.address, *self.others()][:_MOST_ADDRESSES], self._vacancies())
 
     def close(self) -> None:
         self._end_redirect()
-        if self._job and self._remembered and uncaught_exception() is None:  # Who fails may be restarted.
+        if self._job and self._saved_addresses and uncaught_exception() is None:  # A rank that fails may be restarted.
             former_members.forget(self._job)
-            self._remembered = []
+            self._saved_addresses = []
 
-    def _remember(self) -> None:
-        if self._job and (others := self.others()[-_MOST:]) != self._remembered:
+    def _save_addresses(self) -> None:
+        if self._job and (others := self.others()[-_MOST_ADDRESSES:]) != self._saved_addresses:
             former_members.remember(self._job, others)
-            self._remembered = others
+            self._saved_addresses = others
 
-    def _redirects(self) -> bool:
-        """Of many members, only rank 0, the first ones, and the first on its host, which can take over its port."""
+    def _serves_redirects(self) -> bool:
+        """Whether this member serves redirects.
+
+        In a large job only rank 0, the first members, and the first members on rank 0's host do, since those can take
+        over its port.
+        """
         addresses = [card.address for card in self._cards.values()]
-        if self._own.rank == 0 or len(addresses) <= _MOST or self._own.address in addresses[:_MOST]:
+        if self._own.rank == 0 or len(addresses) <= _MOST_ADDRESSES or self._own.address in addresses[:_MOST_ADDRESSES]:
             return True
         if _host_of(self._own.address) != self._first_host:
             return False
-        return self._own.address in [each for each in addresses if _host_of(each) == self._first_host][:_MOST]
+        return self._own.address in [each for each in addresses if _host_of(each) == self._first_host][:_MOST_ADDRESSES]
 
     def _end_redirect(self) -> None:
         if self._redirect:

@@ -35,11 +35,11 @@ class Follower:
         """Fails a background collective that still waits for ranks which will not start it."""
 
     def extra_state(self, *, is_member: bool) -> dict[str, Any]:
-        """Stateful objects that a joining rank is to get besides the Handover's own, by name."""
+        """Returns, by name, the stateful objects that a joining rank gets besides the Handover's own."""
         return {}
 
 
 @singledispatch
 def follower_of(owner: object) -> Any:
-    """The Follower of a Batches, a Snapshot or a pycoll optimizer, which register here; None for other objects."""
+    """Returns the Follower of a Batches, a Snapshot or a pycoll optimizer, which register here; else None."""
     return None

@@ -1,4 +1,4 @@
-"""A file in which a first rank keeps the others' join addresses, for the process that is started in its place.
+"""A file in which an initial rank keeps the others' join addresses, for the process that is restarted in its place.
 
 With it that process finds the job while nobody serves the rendezvous address. It holds no key.
 """
@@ -21,11 +21,11 @@ from ..environment.job import Job
 from ..security.key import Key
 
 VERSION = 2  # Version 1 is a list of host, pid and addresses, without a checksum.
-_REACH = 1.5  # seconds for a former member to prove that it lives
-_PAUSE = 0.1  # seconds between two questions
-_PATIENCE = 10.0  # seconds between two warnings
-_KEPT = 30 * 86400  # seconds after which the file of a rank that never came back is removed
-_SWEEPERS = 16  # ranks of a job that look for such files, on average, since each rank adds one to look at
+_REPLY_TIMEOUT = 1.5  # seconds for a former member to prove that it lives
+_QUERY_INTERVAL = 0.1  # seconds between two queries
+_WARNING_INTERVAL = 10.0  # seconds between two warnings
+_EXPIRY_SECONDS = 30 * 86400  # seconds after which the file of a rank that never came back is removed
+_SWEEPERS = 16  # On average this many ranks of a job scan for expired files, since each rank adds a file to scan.
 _FILE_ERRORS = (OSError, RuntimeError)  # The second is that of a user without a home folder.
 
 
@@ -36,11 +36,11 @@ def remember(job: Job, addresses: Sequence[str]) -> None:
         if not file.exists() and secrets.randbelow(job.size) < _SWEEPERS:
             for old in file.parent.iterdir():
                 with suppress(OSError):
-                    if old.stat().st_mtime < time.time() - _KEPT:
+                    if old.stat().st_mtime < time.time() - _EXPIRY_SECONDS:
                         old.unlink()
         fresh = file.with_suffix(f".{os.getpid()}")
-        about = {"version": VERSION, "host": socket.gethostname(), "pid": os.getpid(), "addresses": addresses}
-        fresh.write_text(with_checksum(json.dumps(about)))
+        record = {"version": VERSION, "host": socket.gethostname(), "pid": os.getpid(), "addresses": addresses}
+        fresh.write_text(with_checksum(json.dumps(record)))
         fresh.replace(file)
 
 
@@ -50,14 +50,17 @@ def forget(job: Job) -> None:
 
 
 def find(job: Job, key: Key, seconds: float) -> Directions | None:
-    """To the job that has lost this rank. While its members live and have not noticed the loss, it waits."""
+    """Returns a redirect to the job that has lost this rank, or None.
+
+    It waits while that job's members live and have not noticed the loss.
+    """
     addresses, begin = _addresses(job), time.monotonic()
-    warning, failures = begin + _PATIENCE, 0
+    warning, failures = begin + _WARNING_INTERVAL, 0
     while addresses and (left := begin + seconds - time.monotonic()) > 0:
         try:
-            with closing(dial(addresses, key, min(left, _REACH), once=True)) as member:
-                member.request("directions", b"", _REACH)
-                directions, failures = Directions.unpack(member.receive(_REACH)), 0
+            with closing(dial(addresses, key, min(left, _REPLY_TIMEOUT), once=True)) as member:
+                member.request("directions", b"", _REPLY_TIMEOUT)
+                directions, failures = Directions.unpack(member.receive(_REPLY_TIMEOUT)), 0
             if directions and directions.are_for(job.rank):
                 return directions
         except OSError, ValueError:
@@ -70,34 +73,39 @@ def find(job: Job, key: Key, seconds: float) -> Directions | None:
                 "init: rank %d is waiting for the running job to detect the loss of its previous process, or to exit",
                 job.rank,
             )
-            warning += _PATIENCE
-        time.sleep(_PAUSE)
+            warning += _WARNING_INTERVAL
+        time.sleep(_QUERY_INTERVAL)
     return None
 
 
 def _addresses(job: Job) -> list[str]:
-    """None while the process that wrote them lives: this one is then of a second job."""
+    """Returns the saved addresses, or none if their writer still lives, in which case this is a second job."""
     with suppress(*_FILE_ERRORS):
         return addresses_in(_file(job))
     return []
 
 
 def addresses_in(file: Path) -> list[str]:
-    """As _addresses(). Warns of a damaged file, whose addresses may be those of strangers. Raises OSError."""
+    """Returns the addresses in a file, or none if its writer still lives.
+
+    Warns of a damaged file, whose addresses may be those of strangers. Raises OSError.
+    """
     with suppress(ValueError, TypeError, KeyError):
-        about = json.loads(text := file.read_text())
-        if not isinstance(about, dict):
-            about = dict(zip(("version", "host", "pid", "addresses"), (1, *about), strict=True))
-        if take_checksum(text, about) and about["version"] <= VERSION:
+        record = json.loads(text := file.read_text())
+        if not isinstance(record, dict):
+            record = dict(zip(("version", "host", "pid", "addresses"), (1, *record), strict=True))
+        if take_checksum(text, record) and record["version"] <= VERSION:
             is_free = (
-                about["host"] != socket.gethostname() or about["pid"] == os.getpid() or not _lives(int(about["pid"]))
+                record["host"] != socket.gethostname()
+                or record["pid"] == os.getpid()
+                or not _is_alive(int(record["pid"]))
             )
-            return [str(address) for address in about["addresses"]] if is_free else []
+            return [str(address) for address in record["addresses"]] if is_free else []
     log.warning("init: %s is damaged or of a later release, so the members that it names are not asked", file)
     return []
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     with suppress(OSError):
         return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][:1] not in "ZX"
     return False

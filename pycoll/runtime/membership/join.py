@@ -1,4 +1,4 @@
-"""How members and newcomers form a larger group: admit() is the members' side, and join() a newcomer's."""
+"""Forms a larger group of members and newcomers: admit() is the members' side, and join() a newcomer's."""
 
 import json
 import time
@@ -29,14 +29,14 @@ from .join_server import Invitation, JoinServer
 from .reachability import Status, connected
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
-_MEETING_RANKS = 128  # More get more time, in proportion: all of them call one member.
-_REASONS = 3  # of members, which a newcomer is told
+_MEETING_RANKS = 128  # Larger groups get more time in proportion, since all ranks connect to one member.
+_MOST_REASONS = 3  # the most reasons for a failure that a newcomer is told
 
 
 def admit(comm: Communicator, join_server: JoinServer, generation: int, first_number: int) -> Communicator | None:
     """Returns the group of the members and all who wait to join, or None if nobody has joined. Collective.
 
-    generation: of that group. first_number: the member number of the first newcomer.
+    generation: the new group's. first_number: the member number of the first newcomer.
     """
     here = np.array([join_server.has_newcomers, join_server.directory.knows(comm.members)])
     waiting, knows = comm.allgather(here).reshape(-1, 2).T.tolist()
@@ -56,27 +56,29 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     own = Invitation(comm.rank, len(numbers), place, numbers, generation, root)
     invitations = {index: replace(own, rank=rank) for rank, index in enumerate(chosen, comm.size)}
     join_server.invite([invitations.get(i) for i, (member, _) in enumerate(candidates) if member == comm.rank])
-    grown, why, all_there, begin = None, "", False, time.monotonic()
+    grown, reason, has_succeeded, begin = None, "", False, time.monotonic()
     extension = Extension(comm._roster.tcp_link)
     try:
         grown = meet(own, replace(comm._settings, timeout=comm.timeout), type(comm), extension)
     except Error as error:
-        why = f"{type(error).__name__}: {error}"
-        log.debug("grow: the join failed on this rank: %s", why)
+        reason = f"{type(error).__name__}: {error}"
+        log.debug("grow: the join failed on this rank: %s", reason)
     try:
-        whys = [each.decode() for each in allgather_bytes(comm, why.encode(errors="replace")) if each]
+        reasons = [each.decode() for each in allgather_bytes(comm, reason.encode(errors="replace")) if each]
         confirm(comm)  # Without it, some might go on in the new group, and others in what is left of this one.
-        all_there = not whys
+        has_succeeded = not reasons
     finally:
-        if grown is not None and not all_there:
+        if grown is not None and not has_succeeded:
             grown.close()
-        if not all_there:
+        if not has_succeeded:
             extension.abandon()
     names = [candidates[index][1].name for index in chosen]
-    if grown is None or not all_there:
+    if grown is None or not has_succeeded:
         if comm.rank == 0:  # The members usually see the same cause, so only one of them reports it.
-            log.warning("grow: %s failed to join: %s", counted(len(chosen), "rank"), whys[0])
-        join_server.backoff.note_failure(names, time.monotonic() - begin, "; ".join([*dict.fromkeys(whys)][:_REASONS]))
+            log.warning("grow: %s failed to join: %s", counted(len(chosen), "rank"), reasons[0])
+        join_server.backoff.note_failure(
+            names, time.monotonic() - begin, "; ".join([*dict.fromkeys(reasons)][:_MOST_REASONS])
+        )
         return None
     tcp_link.keep(grown._roster.tcp_link, extension)
     join_server.backoff.note_success(names)
@@ -86,7 +88,7 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
 
 
 def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int, Candidate]], list[int]]:
-    """All who wait, each with the rank at which it does, and the indices of those to invite. Collective."""
+    """Returns all waiting newcomers, each with its contact's rank, and the indices of those to invite. Collective."""
     reachability = join_server.reachability
     candidates, statuses, may_wait = _gather_candidates(comm, join_server)
     ready = [i for i in range(len(candidates)) if statuses[i].is_ready]
@@ -103,7 +105,10 @@ def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int
 def _gather_candidates(
     comm: Communicator, join_server: JoinServer
 ) -> tuple[list[tuple[int, Candidate]], list[Status], bool]:
-    """All who wait; their statuses, followed by other newcomers'; and whether to wait for probes. Collective."""
+    """Gathers the waiting newcomers, their statuses and then other newcomers', and whether to wait for probes.
+
+    Collective.
+    """
     own = [join_server.candidates(), join_server.statuses(), join_server.reachability.may_wait]
     gathered = allgather_bytes(comm, json.dumps(own).encode() if join_server.has_newcomers else b"")
     candidates, statuses, others, may_wait = [], [], [], False
@@ -118,7 +123,7 @@ def _gather_candidates(
 
 
 def enter(settings: Settings, kind: Any, wait: bool) -> Any:
-    """As join(), or without `wait` a communicator of this process alone, until a Handover brings it in."""
+    """Joins the job, or without `wait` returns a communicator of this process alone, until a Handover brings it in."""
     note_member(None)
     journal().is_joining = True
     if wait:
@@ -131,7 +136,7 @@ def enter(settings: Settings, kind: Any, wait: bool) -> Any:
 
 
 def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = None) -> Any:
-    """The communicator, of class `kind`, of a job that is under way, once its members let this process in."""
+    """Waits until a running job admits this process, and returns the job's communicator, of class `kind`."""
     until, failure = time.monotonic() + settings.timeout, ""
     while True:
         grown, extension = None, Extension()  # The link of a failed attempt closes before the next one begins.
@@ -151,7 +156,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
 
 
 def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Extension) -> Any:
-    """The communicator of all who have the same invitation, but for its rank. Collective over them."""
+    """Returns the communicator of all ranks that were invited to the same group. Collective over them."""
     place, *fallbacks = invitation.address.split(",")
     address, _, inner = place.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
@@ -168,7 +173,7 @@ def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Exten
 
 
 def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:
-    """Every rank learns where all others admit newcomers, and whom they keep out. Collective, and a barrier."""
+    """Exchanges all ranks' join addresses, and in a secure job the parties that they bar. Collective, and a barrier."""
     if guard := join_server.key.guard:
         for verdicts in set(allgather_bytes(comm, json.dumps(guard.verdicts()).encode())):
             guard.inherit(json.loads(verdicts))

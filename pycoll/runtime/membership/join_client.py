@@ -1,4 +1,4 @@
-"""The other side of join_server.py: a process that asks a job under way to let it in."""
+"""The client of join_server.py, by which a process asks to join a running job."""
 
 import hashlib
 import json
@@ -27,12 +27,12 @@ from .prober import UNACKNOWLEDGED, limit_retransmission
 from .reachability import PEERS
 from .reachability_client import ReachabilityClient
 
-_SENDING = 5.0  # seconds for a few bytes
-_PAUSE = 0.1  # seconds between two attempts
-_SILENCE = 1.0  # seconds of a member, after which others are tried
-_POLL = 0.05  # seconds between two looks at the probes
-_WARNING = 5.0  # seconds of waiting after which unreachable members are logged
-_ROUNDS = 3  # of grow() that others may have had without an answer from this member
+_SEND_TIMEOUT = 5.0  # seconds to send a request
+_RETRY_INTERVAL = 0.1  # seconds between two attempts
+_SILENCE_TIMEOUT = 1.0  # seconds of a member's silence after which others are tried
+_POLL_INTERVAL = 0.05  # seconds between two checks of the probes
+_WARNING_DELAY = 5.0  # seconds of waiting after which unreachable members are logged
+_MOST_MISSED_GROWS = 3  # calls of grow() that other members may make while the contacted one stays silent
 
 
 class JobEnded(TransportError):
@@ -42,10 +42,11 @@ class JobEnded(TransportError):
 def knock(
     addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None, failure: str = ""
 ) -> Invitation:
-    """Waits at the first of these members that answers, until it is let in. The settings then have the job's key.
+    """Asks the first of these members that answers for admission, and waits for the invitation.
 
-    learn: is given what members tell those who ask, before they are let in; where it raises an OSError, all begins
-    anew. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
+    The settings then have the job's key.
+    learn: called before the admission with the members' reply to "ask"; if it raises an OSError, the join starts
+    over. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
 
     Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`; JobEnded
     if `settings.directed`; TransportError if the two ends of a connection in TLS do not accept each other.
@@ -65,7 +66,7 @@ def knock(
             raise TransportError(f"init: the join was refused at {places}: {denial}") from None
         except (OSError, ValueError) as error:
             why = str(error)
-        time.sleep(_PAUSE)
+        time.sleep(_RETRY_INTERVAL)
     why = client.pause or (f"{why}; the last join attempt failed: {failure}" if failure else why)
     if client.trouble:
         why = (client.trouble if why == "no response" else f"{client.trouble}; {why}") + f"; {PAIR_REMEDIES}"
@@ -75,7 +76,7 @@ def knock(
 
 
 def _own_name() -> bytes:
-    """The same for a process that is started again in this one's place."""
+    """Returns a name for this process that stays the same when it is restarted."""
     hosts: list[str] = []
     with suppress(Error):
         hosts = _core.own_hosts("")
@@ -85,30 +86,31 @@ def _own_name() -> bytes:
 class _JoinClient:
     def __init__(self, addresses: Sequence[str], settings: Settings) -> None:
         self._addresses, self._key, self._directed = addresses, settings.key, settings.directed
-        self._known = replace(self._key)  # What one attempt learns is not used for the next.
-        self._until = time.monotonic() + settings.timeout
-        self._active: Connection | None = None  # to a member that went on while another one was silent
-        self.pause = ""  # what the members have said of their back-off
-        self.trouble = ""  # whom the last attempt could not reach
+        self._initial_key = replace(self._key)  # What one attempt learns is not used for the next.
+        self._deadline = time.monotonic() + settings.timeout
+        # a connection to a member that kept running while another one was silent
+        self._active: Connection | None = None
+        self.pause = ""  # the members' last message about the backoff
+        self.trouble = ""  # the members that the last attempt could not reach
         self.has_connected = False
-        self._settings, self._began, self._has_warned = settings, time.monotonic(), False
+        self._settings, self._start_time, self._has_warned = settings, time.monotonic(), False
 
     @property
     def seconds_left(self) -> float:
-        return self._until - time.monotonic()
+        return self._deadline - time.monotonic()
 
     def join(self, learn: Callable[[Any], object] | None) -> Invitation:
-        member, self._active = self._active or self._call(), None
+        member, self._active = self._active or self._connect(), None
         self.has_connected = True
         with closing(member):
             self._key.adopt(member.key)
-            with closing(ReachabilityClient(member, self._settings, self._began)) as probes:
+            with closing(ReachabilityClient(member, self._settings, self._start_time)) as probes:
                 try:
                     if learn:
-                        self._learn(member, probes, learn)
+                        self._fetch_state(member, probes, learn)
                     with suppress(BrokenPipeError, ConnectionResetError):  # A refusal may still be there to read.
-                        member.request("knock", _own_name(), _SENDING)
-                    answer = self._answer(member, probes)
+                        member.request("knock", _own_name(), _SEND_TIMEOUT)
+                    answer = self._await_reply(member, probes)
                 finally:
                     self.trouble = probes.trouble()
         if answer == ASK_FIRST:
@@ -118,59 +120,69 @@ class _JoinClient:
             )
         return Invitation(**json.loads(answer))
 
-    def _learn(self, member: Connection, probes: ReachabilityClient, learn: Callable[[Any], object]) -> None:
-        """Members copy their state for a newcomer that asks, so it first has to reach them all."""
-        self._take_notice(self._receive(member), probes)
-        heard = time.monotonic()
+    def _fetch_state(self, member: Connection, probes: ReachabilityClient, learn: Callable[[Any], object]) -> None:
+        """Waits until all members are reachable, and then fetches their state through `learn`.
+
+        The order matters because members copy their state for each newcomer that asks.
+        """
+        self._handle_notice(self._receive(member), probes)
+        last_message = time.monotonic()
         while probes.trouble():
-            if time.monotonic() < heard + _SILENCE and self.seconds_left > 0:
+            if time.monotonic() < last_message + _SILENCE_TIMEOUT and self.seconds_left > 0:
                 try:
-                    notice = member.receive(_POLL)
+                    notice = member.receive(_POLL_INTERVAL)
                 except TimeoutError:
                     continue
             else:
                 notice = self._receive(member)
-            self._take_notice(notice, probes)
-            heard = time.monotonic()
-        member.request("ask", b"", _SENDING)
-        answer, since = self._answer(member, probes), time.monotonic()
+            self._handle_notice(notice, probes)
+            last_message = time.monotonic()
+        member.request("ask", b"", _SEND_TIMEOUT)
+        answer, since = self._await_reply(member, probes), time.monotonic()
         limit_retransmission(member, 0)  # The transfer may congest the link, and a new connection would repeat it.
         try:
             learn(json.loads(answer))
         finally:
-            self._until += time.monotonic() - since
+            self._deadline += time.monotonic() - since
         limit_retransmission(member, UNACKNOWLEDGED)
 
-    def _answer(self, member: Connection, probes: ReachabilityClient) -> bytes:
+    def _await_reply(self, member: Connection, probes: ReachabilityClient) -> bytes:
         while (message := self._receive(member)).startswith((PAUSED, PEERS)):
-            self._take_notice(message, probes)
+            self._handle_notice(message, probes)
         return message
 
-    def _take_notice(self, notice: bytes, probes: ReachabilityClient) -> None:
+    def _handle_notice(self, notice: bytes, probes: ReachabilityClient) -> None:
         if notice.startswith(PEERS):
             probes.follow(notice.removeprefix(PEERS))
-        elif sentence := notice.removeprefix(PAUSED).decode():
-            self.pause = sentence
-            log.warning("init: %s", sentence)
-        elif not self._has_warned and time.monotonic() > self._began + _WARNING and (trouble := probes.trouble()):
+        elif message := notice.removeprefix(PAUSED).decode():
+            self.pause = message
+            log.warning("init: %s", message)
+        elif (
+            not self._has_warned
+            and time.monotonic() > self._start_time + _WARNING_DELAY
+            and (trouble := probes.trouble())
+        ):
             self._has_warned = True
             log.warning("init: waiting to join, because %s; %s", trouble, PAIR_REMEDIES)
 
-    def _call(self) -> Connection:
+    def _connect(self) -> Connection:
         try:
-            return dial(self._addresses, self._known, self.seconds_left, once=self._directed)
+            return dial(self._addresses, self._initial_key, self.seconds_left, once=self._directed)
         except (ConnectionRefusedError, ConnectionResetError) as error:
             raise JobEnded(f"init: the job to be joined has ended: {error}") from None
 
     def _receive(self, member: Connection) -> bytes:
-        """A member's step may take any time, so it counts as lost only when others have taken several."""
+        """Waits for the member's next message.
+
+        A member's step may take any time, so it counts as lost only when other members have taken several.
+        """
         rounds = 0
         while True:
             with suppress(TimeoutError):
-                return member.receive(min(_SILENCE, max(self.seconds_left, 0.001)))
+                return member.receive(min(_SILENCE_TIMEOUT, max(self.seconds_left, 0.001)))
             with suppress(InterruptedError):
-                other = dial(self._addresses, self._known, self.seconds_left, request="watch", unless=member)
-                if (rounds := rounds + 1) == _ROUNDS:
+                other = dial(self._addresses, self._initial_key, self.seconds_left, request="watch", unless=member)
+                if (rounds := rounds + 1) == _MOST_MISSED_GROWS:
                     self._active = other
                     raise ConnectionError("the contacted member does not respond, although others do")
                 other.close()

@@ -1,4 +1,4 @@
-"""Where processes wait that want to join a job which is under way, and what they are told.
+"""The server at which processes wait to join a running job.
 
 They knock, and get an Invitation once they reach all members (reachability.py). Before that they may ask where the
 members serve their state, and take their time to fetch it. join_client.py is their side.
@@ -29,16 +29,19 @@ from .prober import answer_probe
 from .reachability import Status
 from .reachability_server import ReachabilityServer
 
-ASK_FIRST = b"ask first"  # in place of an invitation
-PAUSED = b"paused "  # before an invitation; a sentence follows at the start of a backoff
-_REASSURANCE = 0.5  # seconds between two of those
-_NAMES = 1024  # of join listeners behind one shared port
+ASK_FIRST = b"ask first"  # It replaces the invitation of a newcomer that must fetch the state first.
+PAUSED = b"paused "  # A keepalive before the invitation. At the start of a backoff, the reason follows it.
+_KEEPALIVE_INTERVAL = 0.5  # seconds between two keepalives
+_MOST_LISTENERS = 1024  # the most join listeners behind one shared port
 
 
 @dataclass(frozen=True)
 class Invitation:
-    """To be rank `rank` of `size`, who meet at `address`, a JoinServer.meeting_place(). numbers: what messages call
-    them all. generation: of the new group. root: the rank that listens at the address."""
+    """A newcomer's invitation to be rank `rank` of `size` in the next group.
+
+    address: where the ranks meet, a JoinServer.meeting_place(). numbers: all ranks' member numbers. generation: the new
+    group's. root: the rank that listens at the address.
+    """
 
     rank: int
     size: int
@@ -49,7 +52,7 @@ class Invitation:
 
 
 class JoinServer:
-    """Of one member. Only the member's grow() looks at newcomers' requests, so callers wait until the next one.
+    """One member's listener for newcomers. Only grow() handles their requests, so they wait until the next one.
 
     link: the member's _core.TcpLink, if it has one.
     """
@@ -67,26 +70,27 @@ class JoinServer:
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         #: Its port; behind a shared port, its number there.
         self.port, bound = self._bind(settings.join_port)
-        self._listener = Listener(bound, "join", self.key, self._take, shares_key=True)
+        self._listener = Listener(bound, "join", self.key, self._on_request, shares_key=True)
         # Only the address without the key may cross the network.
         address = self._address(self._listener.port, self._listener.inner)
         routes = self._routes(self._listener.port, self._listener.inner)
         self.directory = Directory(address, settings.job, self.key, settings.ports, routes)
         self.reachability = ReachabilityServer(self.directory, self.key)
         self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + address
-        self.teaches = False  # who knocks without having asked is refused
+        self.teaches = False  # If set, a newcomer must fetch the state before it asks to join.
         self.backoff = Backoff()
         self._asking: list[Connection] = []
         self._learning: list[Connection] = []
-        self._knocked: dict[Connection, tuple[str, float]] = {}  # with their names, and when they did
-        self._waiting: list[Connection] = []  # those of them who need not pause
+        # requests to join, with the newcomer's name and the time
+        self._join_requests: dict[Connection, tuple[str, float]] = {}
+        self._waiting: list[Connection] = []  # those of them that are not in a backoff
         self._probing: list[Connection] = []  # the other newcomers
-        self._reassured = 0.0
+        self._last_keepalive = 0.0
 
     def _bind(self, former: int) -> tuple[int, socket.socket | Inner]:
-        """Where others have known this rank, unless that is taken."""
+        """Binds this rank's former port, or a new one if that is taken. Returns the port and the bound endpoint."""
         if self._shared:
-            for number in (former, *range(_NAMES)):
+            for number in (former, *range(_MOST_LISTENERS)):
                 with suppress(OSError):
                     return number, self._shared.inner(join_name(number))
             return 0, self._shared.inner()
@@ -97,11 +101,11 @@ class JoinServer:
         return bound.getsockname()[1], bound
 
     def _address(self, port: int, inner: str) -> str:
-        """Of a listener, on the job's network. inner: its name behind a shared port."""
+        """Returns a listener's address on the job's network. inner: its name behind a shared port."""
         return self._shared.address(inner, self.host) if self._shared else f"{self.host}:{port}"
 
     def _routes(self, port: int, inner: str) -> list[str]:
-        """All its numeric addresses."""
+        """Returns all numeric addresses of a listener."""
         if self._shared:
             return self._shared.addresses(inner)
         return [f"{host}:{port}" for host in ([self.bound] if self.bound else _core.own_hosts(""))]
@@ -109,7 +113,7 @@ class JoinServer:
     def _addresses(self, port: int, inner: str) -> str:
         return ",".join(dict.fromkeys([self._address(port, inner), *self._routes(port, inner)]))
 
-    def _take(self, caller: Connection, request: str, body: bytes) -> None:
+    def _on_request(self, caller: Connection, request: str, body: bytes) -> None:
         if request == "directions":
             reply(caller, self.directory.directions().pack())
         elif request == "job":
@@ -122,26 +126,26 @@ class JoinServer:
             self._requests.put((caller, request, body))
 
     def new_place(self) -> socket.socket | Inner:
-        """For another Listener that newcomers call."""
+        """Binds an endpoint for another Listener that newcomers connect to."""
         return self._shared.inner() if self._shared else bind(self.bound)
 
     def addresses_of(self, listener: Listener) -> str:
-        """With commas. The first is on the job's network, and the others are fallbacks."""
+        """Returns a listener's comma-separated addresses: first that on the job's network, and then the fallbacks."""
         return self._addresses(listener.port, listener.inner)
 
     @property
     def asking(self) -> int:
-        """How many, at the last look(), wait to be told something."""
+        """The number of newcomers that wait for the reply to "ask", as of the last look()."""
         return len(self._asking)
 
     @property
     def learning(self) -> int:
-        """How many, at the last look(), were told, and have not knocked yet."""
+        """The number of newcomers that are fetching the state and have not asked to join, as of the last look()."""
         return len(self._learning)
 
     @property
     def waiting(self) -> int:
-        """How many, at the last look(), wait to be let in."""
+        """The number of newcomers that wait to be admitted, as of the last look()."""
         return len(self._waiting)
 
     @property
@@ -151,20 +155,20 @@ class JoinServer:
 
     @property
     def needs_grow(self) -> bool:
-        """As has_newcomers, but without those that fetch the state, whose probes are under way already."""
+        """Whether grow() has work, not counting newcomers that fetch the state, whose probes are running already."""
         return bool(self._waiting) or any(each not in self._asking + self._learning for each in self._probing)
 
     def statuses(self) -> list[Status]:
-        """Of the candidates(), and then of the other newcomers."""
+        """Returns the reachability of the candidates(), and then of the other newcomers."""
         return self.reachability.statuses(self._waiting + self._probing)
 
     def candidates(self) -> list[Candidate]:
-        """Those that `waiting` counts."""
-        knocks = [self._knocked[caller] for caller in self._waiting]
+        """Returns the newcomers that wait to be admitted, as of the last look()."""
+        knocks = [self._join_requests[caller] for caller in self._waiting]
         return [Candidate(name, self.backoff.of(name).times, time.monotonic() - since) for name, since in knocks]
 
     def look(self) -> None:
-        """Takes the requests that have come, and forgets who has gone. It does not wait."""
+        """Handles the queued requests and forgets newcomers that have disconnected, without blocking."""
         while not self._requests.empty():
             caller, request, body = self._requests.get()
             if request == "watch":
@@ -174,48 +178,57 @@ class JoinServer:
             elif self.teaches and caller not in self._learning:
                 self.reachability.send(caller, ASK_FIRST)
             else:
-                self._hear_knock(caller, body.decode(errors="replace"))
+                self._handle_join_request(caller, body.decode(errors="replace"))
         for callers in (self._asking, self._learning):
-            callers[:] = [caller for caller in callers if caller.may_wait("ask") and caller not in self._knocked]
-        self._knocked = {caller: knock for caller, knock in self._knocked.items() if caller.may_wait("knock")}
+            callers[:] = [caller for caller in callers if caller.may_wait("ask") and caller not in self._join_requests]
+        self._join_requests = {
+            caller: knock for caller, knock in self._join_requests.items() if caller.may_wait("knock")
+        }
         now = time.monotonic()
-        self._waiting = [caller for caller in self._knocked if not self._must_pause(caller, now)]
+        self._waiting = [caller for caller in self._join_requests if not self._is_in_backoff(caller, now)]
         self._probing = self.reachability.callers(but=self._waiting)
-        if now > self._reassured + _REASSURANCE:  # Else they would take this member for one that is stopped.
-            self._reassured = now
+        if now > self._last_keepalive + _KEEPALIVE_INTERVAL:
+            # Without keepalives, newcomers would take this member for one that is stopped.
+            self._last_keepalive = now
             for caller in self._waiting + self._probing:
                 self.reachability.send(caller, PAUSED)
 
-    def _must_pause(self, caller: Connection, now: float) -> bool:
-        """An outage explains a first failure, and the probes tell when it is over."""
-        failure = self.backoff.of(self._knocked[caller][0])
+    def _is_in_backoff(self, caller: Connection, now: float) -> bool:
+        """Whether a newcomer is still in its backoff.
+
+        A first failure is excused if an outage explains it, since the probes tell when that is over.
+        """
+        failure = self.backoff.of(self._join_requests[caller][0])
         return now < failure.until and not (failure.times == 1 and self.reachability.was_cut_off(caller))
 
-    def _hear_knock(self, caller: Connection, name: str) -> None:
-        self._knocked[caller] = name, time.monotonic()
+    def _handle_join_request(self, caller: Connection, name: str) -> None:
+        self._join_requests[caller] = name, time.monotonic()
         failure = self.backoff.of(name)
         if (pause := failure.until - time.monotonic()) > 0:
             sentence = f"join backoff of {pause:.1f} s, because the last attempt by this program on this host"
             self.reachability.send(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
 
     def tell(self, answer: Any) -> None:
-        """Something that JSON can say to all who were asking at look()."""
+        """Sends a JSON value to all newcomers that were asking at the last look()."""
         for caller in self._asking:
             self.reachability.send(caller, json.dumps(answer).encode())
         self._learning += self._asking
         self._asking = []
 
     def meeting_place(self) -> str:
-        """Where this member can listen for the ranks of the next group, as addresses_of() has it."""
+        """Returns addresses at which this member can host the next group's rendezvous, as addresses_of() does."""
         return self._addresses(0, secrets.token_hex(4)) if self._shared else self._addresses(free_port(), "")
 
     def invite(self, invitations: Sequence[Invitation | None]) -> None:
-        """One for each who was waiting at look(); with None it waits on. Who has gone is missed where they meet."""
+        """Sends an invitation to each newcomer that was waiting at the last look().
+
+        One whose entry is None keeps waiting. One that has left is noticed at the rendezvous.
+        """
         for caller, invitation in zip(self._waiting, invitations, strict=True):
             if invitation:
                 caller.record("invitation", member=invitation.numbers[invitation.rank])
                 self.reachability.send(caller, json.dumps(asdict(invitation)).encode())
-                del self._knocked[caller]
+                del self._join_requests[caller]
         self._waiting = []
 
     def close(self) -> None:

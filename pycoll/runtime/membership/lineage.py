@@ -1,4 +1,4 @@
-"""What outlives a communicator when its members change. See docs/membership-protocol.md."""
+"""The state that outlives a communicator when its members change. See docs/membership-protocol.md."""
 
 from __future__ import annotations
 
@@ -28,13 +28,16 @@ if TYPE_CHECKING:  # Methods import what admits newcomers, since the groups of t
 
 
 class Lineage:
-    """Shared by a communicator and all its successors. Every change of members passes through _replace()."""
+    """The state that a communicator shares with all its successors.
+
+    Every change of members passes through _replace().
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self._current = weakref.ref(comm)  # A strong reference would keep a dropped communicator open.
         self._retired: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()  # With generations.
         self._generation = 0
-        self._highest = -1  # The highest member number in the groups that the current one is left of.
+        self._highest_member = -1  # The highest member number in the groups from which the current one has shrunk.
         self.survivors: Survivors | None = None
         self.join_server: JoinServer | None = None
         self.outside = False  # The process is alone until join().
@@ -57,7 +60,7 @@ class Lineage:
         return self._retired.get(comm, self._generation)
 
     def set_generation(self, generation: int, lost: Collection[int] = ()) -> None:
-        """For a communicator that was just made. lost: the members that the generation before had besides."""
+        """Sets the generation of a communicator that was just made. lost: the members lost since the previous one."""
         self._generation = generation
         self.current._note_generation(generation, lost)
 
@@ -70,14 +73,14 @@ class Lineage:
         return self.join_server
 
     def poll_join_server(self) -> JoinServer:
-        """Returns the join server, which has heard all who have called so far."""
+        """Returns the join server, after it has handled all requests so far."""
         join_server = self.open_join_server()
         join_server.directory.update(self.current.members)
         join_server.look()
         return join_server
 
     def shrink(self, comm: Communicator, seconds: float) -> Any:
-        """As Communicator.shrink(). comm: the caller, which raises if it is closed."""
+        """Implements Communicator.shrink(). comm: the calling communicator, which raises if it is closed."""
         deadline = time.monotonic() + seconds
         note(State.RECOVERING)
         give_up_spares()  # Others may come here only when they have stopped waiting for this rank on a spare.
@@ -121,7 +124,7 @@ class Lineage:
         return self._replace(successor, survivors)
 
     def grow(self, comm: Communicator) -> Any:
-        """As Communicator.grow(). comm: the caller, which raises if it is closed."""
+        """Implements Communicator.grow(). comm: the calling communicator, which raises if it is closed."""
         return repeat("grow", comm, self._admit, (PeerFailed,))
 
     def _admit(self, comm: Communicator) -> Communicator:
@@ -129,11 +132,11 @@ class Lineage:
             from .join import admit
 
             join_server = self.poll_join_server()
-        grown = admit(comm, join_server, self._generation + 1, max(self._highest, *comm.members) + 1)
+        grown = admit(comm, join_server, self._generation + 1, max(self._highest_member, *comm.members) + 1)
         return comm if grown is None else self._replace(grown)
 
     def rejoin(self, wait: bool) -> Any:
-        """As Communicator.rejoin()."""
+        """Implements Communicator.rejoin()."""
         from .join import enter
 
         comm = self.current
@@ -157,7 +160,7 @@ class Lineage:
         return self._replace(comm.dup())
 
     def close(self) -> None:
-        """The current communicator has closed, and has no successor."""
+        """Releases everything when the current communicator has closed without a successor."""
         self.weight_senders.clear()
         if self.survivors:
             self.survivors.leave()
@@ -182,18 +185,19 @@ class Lineage:
             self.join_server.close()
         self.survivors, self.join_server, self.outside = survivors, fresh.join_server or self.join_server, fresh.outside
         self.exclusion = ""
-        self._generation, self._highest = fresh._generation, max(self._highest, *old.members) if survivors else -1
+        self._generation = fresh._generation
+        self._highest_member = max(self._highest_member, *old.members) if survivors else -1
         return successor
 
 
 def record(comm: Any, event: str, **facts: Any) -> None:
-    """What all ranks of the communicator know, in a secure job's audit log: by one rank of each machine."""
+    """Writes an event that all ranks know to a secure job's audit log, on one rank of each machine."""
     if (guard := comm._settings.key.guard) and comm.node_rank == 0:
         guard.record(event, **facts)
 
 
 def _record_change(old: Any, new: Any, generation: int, *, is_part: bool) -> None:
-    """Tells `pycoll run` and the audit log."""
+    """Reports lost and joined members to `pycoll run` and to the audit log."""
     before, after = (dict(zip(comm.members, comm.hosts, strict=True)) for comm in (old, new))
     if (own := new.members[new.rank]) != old.members[old.rank]:  # This process is the one that has joined.
         before = {member: host for member, host in after.items() if member != own}
@@ -210,5 +214,5 @@ def _record_change(old: Any, new: Any, generation: int, *, is_part: bool) -> Non
 
 
 def lineage_of(comm: Any) -> Lineage:
-    """The lineage of a Communicator or a ContinuingCommunicator."""
+    """Returns the lineage of a Communicator or a ContinuingCommunicator."""
     return comm._lineage

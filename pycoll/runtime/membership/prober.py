@@ -21,13 +21,13 @@ from ..security.key import Key
 INTERVAL = 0.25  # seconds between two heartbeats, or two attempts at one address; large jobs use a multiple
 MISSED = 3  # intervals of silence after which a host no longer counts as reached
 UNACKNOWLEDGED = 2.0  # seconds after which a connection is replaced, since TCP's backoff would outlast an outage
-_KEEPALIVE = 30  # seconds
-_AT_ONCE = 64  # connections that are being made
-_HANDSHAKE = 10.0  # seconds for one of them; also the backoff after a refused key or certificate
+_KEEPALIVE_IDLE = 30  # seconds
+_MOST_CONNECTING = 64  # the most connections that are being made at once
+_HANDSHAKE_TIMEOUT = 10.0  # seconds for a handshake; also the backoff after a refused key or certificate
 
 
 def own_host() -> str:
-    """An id that is equal for processes that share a network stack."""
+    """Returns an id that is equal for processes that share a network stack."""
     facts = network_namespace()
     with suppress(Error):
         facts = facts or repr((socket.gethostname(), _core.own_hosts("")))
@@ -35,16 +35,19 @@ def own_host() -> str:
 
 
 def limit_retransmission(connection: Connection, seconds: float) -> None:
-    """The connection fails when the other kernel acknowledges nothing for so long; 0 is the system's limit."""
+    """Makes the connection fail if the peer's kernel acknowledges nothing for so long; 0 is the system's limit."""
     with suppress(OSError):
         connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))
 
 
 def answer_probe(caller: Connection, host: str) -> None:
-    """A prober that gives up in an outage cannot say so. TCP keepalive then frees the descriptor."""
+    """Replies to a probe with this host's id, and enables TCP keepalive.
+
+    A prober that gives up during an outage cannot say so, and the keepalive then frees the descriptor.
+    """
     with suppress(OSError):
         caller.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        caller.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE)
+        caller.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE)
     reply(caller, host.encode())
 
 
@@ -63,13 +66,16 @@ class _Route:
 
 
 class Prober:
-    """on_turn: is called on the thread after each event, and at least once an interval. Raises TransportError."""
+    """A thread that tracks which hosts answer heartbeats.
+
+    on_turn: called on that thread after each event, and at least once an interval. Raises TransportError.
+    """
 
     def __init__(self, key: Key, on_turn: Callable[[Prober], object] | None = None) -> None:
-        self._key, self._on_turn, self._own = key, on_turn, own_host()
+        self._key, self._on_turn, self._own_host = key, on_turn, own_host()
         self.interval = INTERVAL
-        self.answered: dict[str, float] = {}  # when each host last did
-        self.errors: dict[str, str] = {}  # the last one of each address
+        self.answered: dict[str, float] = {}  # when each host last answered
+        self.errors: dict[str, str] = {}  # the last error of each address
         self._targets: Sequence[tuple[_Target, str]] = ()
         self._routes: dict[tuple[_Target, str], _Route] = {}
         self._working: dict[_Target, _Route] = {}
@@ -81,7 +87,9 @@ class Prober:
 
     def probe(self, hosts: Sequence[tuple[str, Sequence[str]]], interval: float) -> None:
         """Replaces the targets. hosts: the id that must answer, and numeric addresses, the most promising first."""
-        ranked = sorted((i, (host, tuple(ways)), address) for host, ways in hosts for i, address in enumerate(ways))
+        ranked = sorted(
+            (i, (host, tuple(addresses)), address) for host, addresses in hosts for i, address in enumerate(addresses)
+        )
         targets, self.interval = [(target, address) for _, target, address in ranked], interval
         if targets != self._targets:
             self._targets = targets
@@ -106,20 +114,23 @@ class Prober:
                         self._attempt(self._receive, ready.data)
                     else:
                         self._woken.recv(1024)
-                        self._follow_targets()
+                        self._update_routes()
             for route in self._routes.values():
                 self._hang_up(route)
 
-    def _follow_targets(self) -> None:
+    def _update_routes(self) -> None:
         old = self._routes
         self._routes = {target: old.pop(target, _Route(*target)) for target in self._targets}
         for route in old.values():
             self._hang_up(route)
 
     def _run_timers(self) -> float:
-        """Returns when the next is due. Routes that have waited longest go first, so silent ones starve no other."""
+        """Runs the dials and heartbeats that are due, and returns when the next one is.
+
+        Routes that have waited longest go first, so silent ones starve no other.
+        """
         now, routes = time.monotonic(), self._routes.values()
-        room = _AT_ONCE - sum(bool(route.call) and not route.is_authenticated for route in routes)
+        room = _MOST_CONNECTING - sum(bool(route.call) and not route.is_authenticated for route in routes)
         for route in sorted(routes, key=lambda route: route.due):
             if self._working.get(route.target, route) is not route:
                 self._hang_up(route)
@@ -135,7 +146,7 @@ class Prober:
             step(route)
         except (OSError, ValueError, OverflowError) as error:
             self.errors[route.address] = getattr(error, "strerror", None) or str(error)
-            pause = _HANDSHAKE if isinstance(error, Refused) else self.interval
+            pause = _HANDSHAKE_TIMEOUT if isinstance(error, Refused) else self.interval
             began = route.call.connection.opened if route.call else time.monotonic()
             route.due = max(began + pause, time.monotonic())
             self._hang_up(route)
@@ -151,7 +162,7 @@ class Prober:
     def _send_heartbeat(self, route: _Route) -> None:
         if not (route.call and route.is_authenticated):
             raise TimeoutError("no response")
-        route.call.connection.request("probe", self._own.encode(), INTERVAL)
+        route.call.connection.request("probe", self._own_host.encode(), INTERVAL)
         route.due = (time.monotonic() // self.interval + 1) * self.interval  # All routes share one wake-up.
 
     def _receive(self, route: _Route) -> None:
@@ -159,7 +170,7 @@ class Prober:
             return
         if not route.is_authenticated:
             route.is_authenticated = route.call.advance(self._selector)
-            route.due = 0.0 if route.is_authenticated else time.monotonic() + _HANDSHAKE
+            route.due = 0.0 if route.is_authenticated else time.monotonic() + _HANDSHAKE_TIMEOUT
             return
         route.call.connection.fill()
         while (answer := route.call.connection.message()) is not None:

@@ -1,4 +1,4 @@
-"""What newcomers and members tell each other about who reaches whom, and who can be admitted together.
+"""The messages by which newcomers and members learn who can reach whom, and who can be admitted together.
 
 Two hosts reach each other if either can dial the other, as for the TCP transport. Hosts are named by own_host().
 reachability_client.py is a newcomer's side, and reachability_server.py a member's.
@@ -12,7 +12,10 @@ PEERS = b"peers "  # begins a message with Peers
 
 
 class Peers(NamedTuple):
-    """Whom a newcomer has to probe, by host. members: a name for messages, and addresses. interval: of heartbeats."""
+    """The hosts that a newcomer has to probe.
+
+    members: each member host's name for messages, and its addresses. interval: the seconds between heartbeats.
+    """
 
     members: dict[str, tuple[str, Sequence[str]]]
     newcomers: dict[str, Sequence[str]]
@@ -26,11 +29,14 @@ class Report(NamedTuple):
     addresses: Sequence[str]  # where it takes probes
     dialed: Sequence[str]  # hosts that answer its probes, and its own
     heard: Sequence[str]  # hosts whose probes arrive
-    was_cut_off: bool  # since its last meeting
+    was_cut_off: bool  # It has had an outage since its last attempt to join.
 
     @classmethod
     def parse(cls, body: bytes) -> Report:
-        """Raises ValueError, so that a malformed report ends its connection and not the members' grow()."""
+        """Parses a report.
+
+        Raises ValueError, so that a malformed one ends its connection and not the members' grow().
+        """
         match json.loads(body):
             case [str(host), list(addresses), list(dialed), list(heard), bool(was_cut_off)]:
                 if all(isinstance(each, str) for each in addresses + dialed + heard):
@@ -39,7 +45,7 @@ class Report(NamedTuple):
 
 
 class Status(NamedTuple):
-    """What all members learn of a newcomer in grow()."""
+    """A newcomer's reachability, as all members learn it in grow()."""
 
     host: str = ""
     addresses: Sequence[str] = ()
@@ -50,7 +56,7 @@ class Status(NamedTuple):
 
 
 def connected(indices: Iterable[int], statuses: Sequence[Status]) -> list[int]:
-    """Those of these ready newcomers that all reach each other. Of two that do not, the first is kept."""
+    """Returns those of these ready newcomers that all reach each other. Of two that do not, the first is kept."""
     pairs = {frozenset((status.host, other)) for status in statuses for other in status.others}
     kept: list[int] = []
     hosts: set[str] = set()

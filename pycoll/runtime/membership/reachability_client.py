@@ -17,21 +17,25 @@ from ..environment.settings import Settings
 from .prober import INTERVAL, MISSED, UNACKNOWLEDGED, Prober, answer_probe, limit_retransmission, own_host
 from .reachability import Peers, Report
 
-_SENDING = 1.0  # seconds for a report
-_CUT_OFF = 1.0  # seconds without reaching all members that count as an outage
-_NAMED = 4  # hosts in a message
-_SPARE = 256  # descriptors
+_SEND_TIMEOUT = 1.0  # seconds for a report
+_OUTAGE_SECONDS = 1.0  # seconds without reaching all members that count as an outage
+_MOST_NAMED_HOSTS = 4  # the most hosts that a message names
+_SPARE_DESCRIPTORS = 256  # descriptors
 
 
 class ReachabilityClient:
-    """contact: the member. since: when this process began to ask. Raises OSError and TransportError."""
+    """A newcomer's probes and reports.
+
+    contact: the connection to its member. since: when this process first asked to join. Raises OSError and
+    TransportError.
+    """
 
     def __init__(self, contact: Connection, settings: Settings, since: float) -> None:
         self._contact, self._host = contact, own_host()
         self._peers = Peers({}, {}, INTERVAL)
-        self._heard: dict[str, float] = {}  # when each host's last probe arrived
-        self._complete, self._was_cut_off = since, False
-        self._sent, self._due, self._reporting = b"", 0.0, threading.Lock()
+        self._last_probe: dict[str, float] = {}  # when each host's last probe arrived
+        self._last_all_reached, self._was_cut_off = since, False
+        self._sent, self._due, self._report_lock = b"", 0.0, threading.Lock()
         self._addresses: list[str] = []
         limit_retransmission(contact, UNACKNOWLEDGED)
         with ExitStack() as stack:
@@ -45,22 +49,22 @@ class ReachabilityClient:
         self._stack.close()
 
     def follow(self, message: bytes) -> None:
-        """Takes the member's latest Peers."""
+        """Starts probing the hosts in the member's latest Peers message."""
         self._peers = peers = Peers(*json.loads(message))
         hosts = peers.newcomers | {host: addresses for host, (_, addresses) in peers.members.items()}
         hosts.pop(self._host, None)
-        allow_descriptors(2 * len(hosts) + _SPARE)
+        allow_descriptors(2 * len(hosts) + _SPARE_DESCRIPTORS)
         self._prober.probe([*hosts.items()], peers.interval)
 
     def trouble(self) -> str:
-        """Which members it does not reach, and why; empty if it reaches all that it knows of."""
-        missing, parts = self._missing(self._prober), []
-        for host in missing[:_NAMED]:
+        """Describes which members this process cannot reach and why, or returns "" if it reaches all known ones."""
+        missing, parts = self._unreached_members(self._prober), []
+        for host in missing[:_MOST_NAMED_HOSTS]:
             name, addresses = self._peers.members[host]
             errors = "; ".join(f"{each}: {self._prober.errors.get(each, 'no response')}" for each in addresses)
             parts.append(f"{name} ({errors})")
-        if len(missing) > _NAMED:
-            parts.append(counted(len(missing) - _NAMED, "more host"))
+        if len(missing) > _MOST_NAMED_HOSTS:
+            parts.append(counted(len(missing) - _MOST_NAMED_HOSTS, "more host"))
         return f"this process cannot reach {', '.join(parts)}" if parts else ""
 
     def _listen(self, settings: Settings, stack: ExitStack) -> None:
@@ -68,49 +72,49 @@ class ReachabilityClient:
         interfaces, is_local = settings.interface or ",".join(settings.interfaces), settings.key.kind == "local"
         if settings.ports:
             shared = shared_port(settings.ports)
-            listener = Listener(shared.inner(), "probe", settings.key, self._answer)
+            listener = Listener(shared.inner(), "probe", settings.key, self._on_probe)
             stack.callback(listener.close)
             self._addresses += shared.addresses(listener.inner)
             return
         hosts = [LOOPBACK] if is_local else _core.own_hosts(interfaces)
         for bound in hosts if interfaces or is_local else [""]:
             with suppress(OSError):  # Its own probes may be enough.
-                listener = Listener(bind(bound), "probe", settings.key, self._answer)
+                listener = Listener(bind(bound), "probe", settings.key, self._on_probe)
                 stack.callback(listener.close)
                 self._addresses += [f"{host}:{listener.port}" for host in ([bound] if bound else hosts)]
 
-    def _answer(self, caller: Connection, _: str, body: bytes) -> None:
+    def _on_probe(self, caller: Connection, _: str, body: bytes) -> None:
         host, now = body.decode(), time.monotonic()
-        is_news = now - self._heard.get(host, 0.0) > MISSED * self._peers.interval
-        self._heard[host] = now
+        is_news = now - self._last_probe.get(host, 0.0) > MISSED * self._peers.interval
+        self._last_probe[host] = now
         answer_probe(caller, self._host)
         if is_news:
             self._prober.wake()
 
-    def _recent(self, times: Mapping[str, float]) -> list[str]:
+    def _recent_hosts(self, times: Mapping[str, float]) -> list[str]:
         oldest = time.monotonic() - MISSED * self._peers.interval
         return [host for host, when in dict(times).items() if when > oldest]
 
-    def _missing(self, prober: Prober) -> list[str]:
-        reached = {self._host, *self._recent(prober.answered), *self._recent(self._heard)}
+    def _unreached_members(self, prober: Prober) -> list[str]:
+        reached = {self._host, *self._recent_hosts(prober.answered), *self._recent_hosts(self._last_probe)}
         return [host for host in self._peers.members if host not in reached]
 
     def _report(self, prober: Prober) -> None:
-        """Once an interval, and at once if a change can decide an admission."""
-        with self._reporting:
-            now, is_complete = time.monotonic(), not self._missing(prober)
+        """Sends the member a report once an interval, and at once if a change can decide an admission."""
+        with self._report_lock:
+            now, is_complete = time.monotonic(), not self._unreached_members(prober)
             if not (is_complete and self._peers.members):
-                self._was_cut_off |= now > self._complete + _CUT_OFF
+                self._was_cut_off |= now > self._last_all_reached + _OUTAGE_SECONDS
             else:
-                self._complete = now
-            dialed, heard = [self._host, *self._recent(prober.answered)], self._recent(self._heard)
-            body = json.dumps(Report(self._host, self._addresses, dialed, heard, self._was_cut_off)).encode()
+                self._last_all_reached = now
+            dialed, probed_by = [self._host, *self._recent_hosts(prober.answered)], self._recent_hosts(self._last_probe)
+            body = json.dumps(Report(self._host, self._addresses, dialed, probed_by, self._was_cut_off)).encode()
             news = body if is_complete else b""
             if news == self._sent and now < self._due:
                 return
             self._sent, self._due = news, now + prober.interval / 2
             try:
-                self._contact.request("reach", body, _SENDING)
+                self._contact.request("reach", body, _SEND_TIMEOUT)
             except OSError:
                 with suppress(OSError):  # The thread that reads the connection then makes a new one.
                     self._contact.socket.shutdown(socket.SHUT_RDWR)

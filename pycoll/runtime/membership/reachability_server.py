@@ -16,11 +16,12 @@ from .directory import Directory
 from .prober import INTERVAL, MISSED, Prober, limit_retransmission
 from .reachability import PEERS, Peers, Report, Status
 
-_PER_INTERVAL = 32  # hosts or newcomers for which the interval grows by one step, to bound the heartbeats a second
-_GONE = 30.0  # seconds of silence after which a newcomer is dropped, or no longer dialed
-# A grow() that comes _RARE seconds after the last one waits _GRACE for probes, since the next may be far off.
+# hosts or newcomers for which the interval grows by one step, to bound the heartbeats a second
+_HOSTS_PER_INTERVAL = 32
+_SILENCE_TIMEOUT = 30.0  # seconds of silence after which a newcomer is dropped, or no longer dialed
+# A grow() that comes _RARE_GROW_GAP seconds after the last one waits _GRACE for probes, since the next may be far off.
 # It does so once in _GRACE_PERIOD at most.
-_RARE, _GRACE, _GRACE_PERIOD = 0.5, 0.1, 5.0
+_RARE_GROW_GAP, _GRACE, _GRACE_PERIOD = 0.5, 0.1, 5.0
 
 
 @dataclass
@@ -31,19 +32,25 @@ class _Newcomer:
 
 
 class ReachabilityServer:
-    """hear() runs on the control server's thread, and all else in the member's grow()."""
+    """A member's side of the reachability probes.
+
+    hear() runs on the control server's thread, and the rest in grow().
+    """
 
     def __init__(self, directory: Directory, key: Key) -> None:
         self._directory, self._key = directory, key
         self._changed = threading.Condition()
         self._newcomers: dict[Connection, _Newcomer] = {}
-        self._all: Sequence[Status] = ()  # the newcomers at all members, as of the last grow()
+        self._all_newcomers: Sequence[Status] = ()  # the newcomers at all members, as of the last grow()
         self._peers = Peers({}, {}, INTERVAL)
         self._prober: Prober | None = None
-        self._shared = self._waited = -math.inf
+        self._last_share = self._last_wait = -math.inf
 
     def send(self, caller: Connection, payload: bytes) -> None:
-        """As reply(). Two threads write to a newcomer, and messages must leave in the order of their signatures."""
+        """Replies to a newcomer under the lock.
+
+        Two threads write to it, and messages must leave in the order of their signatures.
+        """
         with self._changed:
             reply(caller, payload)
 
@@ -51,15 +58,15 @@ class ReachabilityServer:
         report = Report.parse(body)
         with self._changed:
             if caller not in self._newcomers:
-                limit_retransmission(caller, _GONE)
+                limit_retransmission(caller, _SILENCE_TIMEOUT)
                 self._newcomers[caller] = _Newcomer(report)
                 self._update_peers()
             self._newcomers[caller].report, self._newcomers[caller].reported = report, time.monotonic()
-            self._tell(caller)
+            self._send_peers(caller)
             self._changed.notify()
 
     def callers(self, but: Sequence[Connection]) -> list[Connection]:
-        """The newcomers that are still there."""
+        """Returns the newcomers that are still connected, except those in `but`."""
         if not self._newcomers:
             return []
         with self._changed:
@@ -71,7 +78,7 @@ class ReachabilityServer:
         return bool(newcomer and newcomer.report.was_cut_off)
 
     def statuses(self, callers: Sequence[Connection]) -> list[Status]:
-        """Reports are held against the present members, who may have changed since the probes."""
+        """Returns these newcomers' reachability of the present members, who may have changed since the probes."""
         with self._changed:
             if callers:
                 self._update_peers()
@@ -81,16 +88,16 @@ class ReachabilityServer:
     def may_wait(self) -> bool:
         """Whether this grow() may call await_probes(). It is read before share()."""
         now = time.monotonic()
-        return now > self._shared + _RARE and now > self._waited + _GRACE_PERIOD
+        return now > self._last_share + _RARE_GROW_GAP and now > self._last_wait + _GRACE_PERIOD
 
     def share(self, statuses: Sequence[Status]) -> None:
         """Starts the probes that these newcomers, who wait at any member, still need. It ends all others."""
-        self._all, self._shared = statuses, time.monotonic()
+        self._all_newcomers, self._last_share = statuses, time.monotonic()
         if statuses:
             with self._changed:
                 self._update_peers()
                 for caller in self._newcomers:
-                    self._tell(caller)
+                    self._send_peers(caller)
         targets = [(each.host, each.addresses) for each in statuses if self._directory.host in each.undialed]
         if not (targets and self._directory.is_first_on_host()):
             self.close()
@@ -107,7 +114,7 @@ class ReachabilityServer:
             statuses, hosts = map(self._status, self._newcomers.values()), self._peers.newcomers.keys()
             return all(each.is_ready and hosts <= set(each.others) for each in statuses)
 
-        self._waited = time.monotonic()
+        self._last_wait = time.monotonic()
         with self._changed:
             self._changed.wait_for(is_done, _GRACE)
 
@@ -118,8 +125,8 @@ class ReachabilityServer:
             self._prober = None
 
     def _end_if_unused(self, prober: Prober) -> None:
-        """There may be no further grow() to say that the newcomers have gone."""
-        if time.monotonic() > max([self._shared, *prober.answered.values()]) + _GONE + prober.interval:
+        """Closes a prober that has been idle for long, since no further grow() may come to do so."""
+        if time.monotonic() > max([self._last_share, *prober.answered.values()]) + _SILENCE_TIMEOUT + prober.interval:
             prober.close()
 
     def _status(self, newcomer: _Newcomer) -> Status:
@@ -132,13 +139,13 @@ class ReachabilityServer:
     def _update_peers(self) -> None:
         self._newcomers = {caller: each for caller, each in self._newcomers.items() if not caller.closed}
         members = self._directory.hosts()
-        known: list[Status | Report] = [*self._all, *(each.report for each in self._newcomers.values())]
+        known: list[Status | Report] = [*self._all_newcomers, *(each.report for each in self._newcomers.values())]
         others = {each.host: each.addresses for each in known if each.addresses and each.host not in members}
-        load = max(len(members) + len(others), len(self._all), len(self._newcomers))
-        if (peers := Peers(members, others, INTERVAL * math.ceil(load / _PER_INTERVAL))) != self._peers:
+        load = max(len(members) + len(others), len(self._all_newcomers), len(self._newcomers))
+        if (peers := Peers(members, others, INTERVAL * math.ceil(load / _HOSTS_PER_INTERVAL))) != self._peers:
             self._peers = peers
 
-    def _tell(self, caller: Connection) -> None:
+    def _send_peers(self, caller: Connection) -> None:
         if self._newcomers[caller].sent is not self._peers:
             self._newcomers[caller].sent = self._peers
             reply(caller, PEERS + json.dumps(self._peers).encode())

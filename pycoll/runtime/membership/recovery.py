@@ -10,7 +10,7 @@ from ...errors import Error, Timeout
 from .communicator import Communicator
 from .confirmation import LOSSES, confirm
 
-_ATTEMPTS = 3  # Work that is interrupted this often, although no rank is lost, raises Timeout.
+_MOST_ATTEMPTS = 3  # Work that is interrupted this often, although no rank is lost, raises Timeout.
 
 
 class Recovery:
@@ -24,7 +24,7 @@ class Recovery:
         comm._expect_losses()
         self.comm: Any = comm
         self._on_members = on_members
-        self._rounds = 0  # How much confirmed work this rank knows to be over.
+        self._rounds = 0  # The number of confirmed pieces of work that this rank knows to be complete.
 
     def run[Result](
         self,
@@ -44,7 +44,7 @@ class Recovery:
         release: closes the caller's other communicators, on which survivors may be waiting for this rank.
         confirmed: with False a rank returns as soon as it has the result, and others may still be interrupted.
         """
-        attempts, stands, regrouping = 0, False, False
+        attempts, keeps_result, regrouping = 0, False, False
         result: Any = None
         while True:
             complete = False
@@ -52,7 +52,7 @@ class Recovery:
                 if regrouping and regroup:
                     regroup(self.comm)
                 regrouping = False
-                if not stands:
+                if not keeps_result:
                     result = work()
                     self.comm._await_devices()  # On a device the work is only enqueued, and may still fail.
                     if confirmed:
@@ -67,8 +67,8 @@ class Recovery:
                     release()
                 agreed, attempts = self.shrink(complete, attempts)
                 if not regrouping:
-                    stands, regrouping = agreed, True
-                    if undo and not stands:
+                    keeps_result, regrouping = agreed, True
+                    if undo and not keeps_result:
                         undo(loss)
 
     def shrink(self, complete: bool = False, attempts: int = 0) -> tuple[bool, int]:
@@ -84,15 +84,15 @@ class Recovery:
 
         comm, states = repeat("continue", self.comm.shrink(), compare, LOSSES)
         # Ranks are in different rounds only if an outage has outlasted their wait in a confirmation.
-        stands = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
-        attempts = 0 if stands or comm.size < self.comm.size else int(states[2].max()) + 1
-        self.comm, self._rounds = comm, self._rounds + stands
+        keeps_result = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
+        attempts = 0 if keeps_result or comm.size < self.comm.size else int(states[2].max()) + 1
+        self.comm, self._rounds = comm, self._rounds + keeps_result
         _check_attempts("continue", comm, attempts)
         if attempts and comm.rank == 0:
             log.warning("continue: an operation was interrupted although all %d ranks are alive", comm.size)
         if self._on_members:
             self._on_members(comm.members)
-        return stands, attempts
+        return keeps_result, attempts
 
     def follow(self, comm: Communicator) -> None:
         """Goes on with `comm`, which may have newcomers. They count rounds from here, and so do all."""
@@ -118,9 +118,9 @@ def repeat[Result](
 
 
 def _check_attempts(caller: str, comm: Communicator, attempts: int) -> None:
-    if attempts >= _ATTEMPTS:
+    if attempts >= _MOST_ATTEMPTS:
         comm.close()
         raise Timeout(
-            f"{caller}: rank {comm.members[comm.rank]} was interrupted {_ATTEMPTS} times in one operation although all "
-            f"{comm.size} ranks are alive; wanted it to end within its timeout"
+            f"{caller}: rank {comm.members[comm.rank]} was interrupted {_MOST_ATTEMPTS} times in one operation "
+            f"although all {comm.size} ranks are alive; wanted it to end within its timeout"
         )

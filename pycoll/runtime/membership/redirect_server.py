@@ -1,4 +1,4 @@
-"""Tells ranks that were started again, and come to the job's rendezvous address, where they can join.
+"""Redirects restarted ranks that connect to the job's rendezvous address to the members' join servers.
 
 Rank 0 listens there and answers callers; while it is away, another member on that machine does. A rank 0 that was
 started again may get the port first, and then listens there itself, so the members call it.
@@ -20,12 +20,15 @@ from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..security.key import Key
 
-_PATIENCE = 1.0  # seconds for one who is called
-_CALLS = 12  # a second, by all members together
+_CALL_TIMEOUT = 1.0  # seconds for a restarted rank 0 to respond
+_CALLS_PER_SECOND = 12  # calls a second to a restarted rank 0, by all members together
 
 
 class RedirectServer:
-    """job: the address, and the number of first ranks; its rank is 0 if this process has the place of rank 0."""
+    """A thread that serves redirects at the rendezvous address.
+
+    job: that address and the initial world size; its rank is 0 if this process has the place of rank 0.
+    """
 
     def __init__(self, job: Job, ports: PortSettings | None, key: Key, directions: Callable[[], Directions]) -> None:
         if key.kind == "user" and not key.encrypts:  # Such ranks come without a key, and are told addresses only.
@@ -46,11 +49,11 @@ class RedirectServer:
             directions = self._directions()
             if is_first or (has_address and 0 in directions.vacancies):
                 with suppress(OSError):  # Somebody else has the port.
-                    self._listener = listen_at(self._job, self._ports, self._key, self._answer)
+                    self._listener = listen_at(self._job, self._ports, self._key, self._on_request)
                     break
             if 0 in directions.vacancies:
-                self._call()
-            self._closed.wait(random.SystemRandom().uniform(0.5, 1.5) * len(directions.addresses) / _CALLS)
+                self._redirect_rank_0()
+            self._closed.wait(random.SystemRandom().uniform(0.5, 1.5) * len(directions.addresses) / _CALLS_PER_SECOND)
         if self._closed.is_set():
             self.close()
 
@@ -58,15 +61,15 @@ class RedirectServer:
         job, ports = self._job, self._ports
         return is_own(job.host) or bool(ports and ports.host == job.host and job.port - ports.shift in ports.ports)
 
-    def _answer(self, caller: Connection, request: str, _: bytes) -> None:
+    def _on_request(self, caller: Connection, request: str, _: bytes) -> None:
         if request == "redirect" or caller.size != self._job.size:
             raise ValueError("it is not a rank of this job")
         if request == "gather":
             reply(caller, self._directions().pack())
 
-    def _call(self) -> None:
+    def _redirect_rank_0(self) -> None:
         # A new rank 0 does not have a key that pycoll drew. It is told addresses only, and asks for the key there.
         key = self._key.with_secret_of(Key()) if self._key.is_drawn and not self._key.guard else self._key
         address, size = f"{self._job.host}:{self._job.port}", self._job.size
-        with suppress(OSError), closing(dial([address], key, _PATIENCE, caller=(size, size), once=True)) as rank_0:
-            rank_0.request("redirect", self._directions().pack(), _PATIENCE)
+        with suppress(OSError), closing(dial([address], key, _CALL_TIMEOUT, caller=(size, size), once=True)) as rank_0:
+            rank_0.request("redirect", self._directions().pack(), _CALL_TIMEOUT)

@@ -1,11 +1,13 @@
-"""Who keeps a copy of what a rank alone has, for the case that the rank is lost."""
+"""Chooses which rank keeps a replica of another rank's private state, in case that rank is lost."""
 
 from collections.abc import Sequence
 
 
 def keepers(node_of: Sequence[int]) -> list[int]:
-    """For each rank the one that keeps its part: on the next node, where as many ranks share the work as there are. On
-    a single node, the next rank."""
+    """Returns, for each rank, the rank that keeps its replica.
+
+    The replicas of a node's ranks are spread over the ranks of the next node. On a single node, the next rank keeps it.
+    """
     members: dict[int, list[int]] = {}
     for rank, node in enumerate(node_of):
         members.setdefault(node, []).append(rank)

@@ -9,26 +9,26 @@ from .communicator import Communicator
 
 
 class Survivors(Rendezvous):
-    """What groups that follow each other share: the messages by which their ranks agree on the next.
+    """The channel over which the survivors of successive groups agree on the next group.
 
-    They go over what joined the first of these groups, and its ranks have the numbers that they had there.
+    It uses the transport of the first of these groups, and its ranks keep the numbers that they had there.
 
     optional: ranks that have no need of an agreement leave the group instead. agree() raises Timeout if too few stay.
     """
 
     def __init__(self, comm: Communicator, *, optional: bool = False) -> None:
-        self._names = comm.members
-        self._own = comm.rank
+        self._member_numbers = comm.members
+        self._own_rank = comm.rank
         patience = patience_of(comm._settings, comm.transport)
         comm._set_patience(*patience)  # Whoever shrinks wants to go on, whatever the group was made for.
-        self._healing = comm.timeout if patience.needs_quorum else 0.0  # seconds
+        self._healing_timeout = comm.timeout if patience.needs_quorum else 0.0  # for a partition to heal
         self._optional = optional
         self._membership = _core.Membership(comm._hand_over())
         self._members, self._deadline = self._membership.members, 0.0
 
     @property
     def generation(self) -> int:
-        """How often the members have changed."""
+        """The number of times that the members have changed."""
         return self._membership.generation
 
     @property
@@ -38,22 +38,22 @@ class Survivors(Rendezvous):
 
     @property
     def dropped(self) -> int:
-        """Messages about older generations that came too late."""
+        """The number of messages about older generations that came too late."""
         return self._membership.dropped
 
     def agree(self, deadline: float) -> None:
-        """On who goes on: from here on this is a rendezvous of theirs. deadline: of time.monotonic()."""
+        """Agrees on the survivors, whose rendezvous this object then is. deadline: a time.monotonic()."""
         self._deadline = deadline
-        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing, self._optional)
+        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing_timeout, self._optional)
         self._members = self._membership.members  # Each use of that makes a new list.
-        self.rank, self.size = self._members.index(self._own), len(self._members)
+        self.rank, self.size = self._members.index(self._own_rank), len(self._members)
 
     def allgather(self, mine: bytes) -> list[bytes]:
         return self._membership.allgather(mine, max(self._deadline - time.monotonic(), 0))
 
     def world_rank(self, rank: int) -> int:
-        return self._names[self._members[rank]]
+        return self._member_numbers[self._members[rank]]
 
     def leave(self) -> None:
-        """The others see that this rank takes part no more."""
+        """Leaves the channel, so that the others stop waiting for this rank."""
         self._membership.leave()

@@ -68,7 +68,7 @@ def test_a_newcomer_that_hangs_in_the_meeting(where: str) -> None:
             flags.wait(2)
             part = join.join(settings, pycoll.Communicator)
         else:
-            join._MEETING_SECONDS, backoff._SHORTEST = 0.5, 1000
+            join._MEETING_SECONDS, backoff._SHORTEST_FAILURE = 0.5, 1000
             while not part._lineage.join_server or not part._lineage.join_server.backoff.of("bad").times:
                 assert part.grow() is part
             join._MEETING_SECONDS = 30
@@ -98,7 +98,7 @@ def test_one_member_logs_the_cause_of_a_failed_join(failing: tuple[int, ...]) ->
 
         warnings: list[str] = []
         join.log.warning = lambda text, *values, **_: warnings.append(text % values)
-        join.meet, join._MEETING_SECONDS, backoff._SHORTEST = fail_once, 30, 0
+        join.meet, join._MEETING_SECONDS, backoff._SHORTEST_FAILURE = fail_once, 30, 0
         part = comm.split(0 if comm.rank < 2 else None)
         address = comm.broadcast_object(part.join_address if part else None)
         if part is None:

@@ -17,7 +17,7 @@ from pycoll.runtime.membership import backoff, join
 
 def start(rank, members, port, file):
     """Ranks from `members` on join the others."""
-    join._MEETING_SECONDS, backoff._SHORTEST = DEADLINE, 0
+    join._MEETING_SECONDS, backoff._SHORTEST_FAILURE = DEADLINE, 0
     if rank >= members:
         os.environ["PYCOLL_JOIN"] = until(lambda: file.exists() and file.read_text())
         return pycoll.init()
@@ -64,7 +64,7 @@ def test_control_connections_keep_their_ports(tmp_path, members, secure, shares_
     well(ends([{"SECURE": secure, "SECRET": SECRET} | shared] * (members + 2), body))
 
 
-@pytest.mark.parametrize("step", ["_gather_places", "_await_joined"])
+@pytest.mark.parametrize("step", ["_gather_addresses", "_await_joined"])
 def test_the_number_of_a_failed_attempt_is_not_reused(tmp_path, step):
     """After a failure in the first of these steps, the members disagree on the size of the link."""
     port, original = free_port(), getattr(tcp_link, step)

@@ -33,7 +33,7 @@ def timeout_once_probed(words: str) -> Iterator[None]:
         while not re.search(words, seen[-1].trouble()):
             with suppress(TimeoutError):
                 return member.receive(0.01)
-        client._until = 0
+        client._deadline = 0
         raise TimeoutError
 
     seen, make = [], join_client.ReachabilityClient
@@ -111,7 +111,7 @@ def test_a_newcomer_retries_a_join_that_the_members_abandoned_during_an_outage(t
 
         os.environ.update(WORLD_SIZE="2", PYCOLL_SECRET=KEY.secret)
         join.meet, join._MEETING_SECONDS = fail_once, DEADLINE
-        backoff._SHORTEST = 0
+        backoff._SHORTEST_FAILURE = 0
         if rank == 2:
             os.environ["PYCOLL_JOIN"] = until(lambda: address.exists() and address.read_text())
         comm = pycoll.init(NEVER)

@@ -120,7 +120,7 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
 
 def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first one has heard the knock, and is stopped; the other one goes on."""
-    monkeypatch.setattr(join_client, "_SILENCE", 0.1)
+    monkeypatch.setattr(join_client, "_SILENCE_TIMEOUT", 0.1)
     first, other = JoinServer(Settings()), JoinServer(Settings())
     invitation = Invitation(1, 2, "a:1", [0, 1], 1)
     with ThreadPoolExecutor(1) as thread:

@@ -72,7 +72,7 @@ def test_a_stopped_rank_hides_no_other() -> None:
         stopped = {job.addresses[rank].name for rank in (0, 1, 20)}
 
         def without_waiting(client: Client, addresses: list[Address], *more: Any) -> dict[str, bytes]:
-            client._parted |= stopped
+            client._disconnected |= stopped
             return ask(client, [each for each in addresses if each.name not in stopped], *more)
 
         Client._ask = without_waiting
@@ -91,7 +91,7 @@ def test_a_rank_passes_on_only_looks_and_only_within_its_job() -> None:
 def test_a_few_ranks_say_which_job_runs_and_all_are_called_in_turns() -> None:
     def body() -> None:
         job = Job(70)
-        top.on_this_machine, top._FIRST = lambda: job.addresses, DEADLINE
+        top.on_this_machine, top._FIRST_TIMEOUT = lambda: job.addresses, DEADLINE
         (found,) = top.running_jobs()
         assert job.asked["job"] == relay.FEW
         assert found.ask(b"report", DEADLINE) == {rank: b"%d" % rank for rank in range(70)}
@@ -111,7 +111,7 @@ def test_reports_are_handed_in_along_a_tree(how: str) -> None:
             endings[rank].run(rank, ranks, healthy=True)
             monitors[rank]._local.close()
 
-        ending.DEGREE, ending._REACH = 3, DEADLINE
+        ending.DEGREE, ending._PING_SECONDS = 3, DEADLINE
         handed, written, report = Counter(), [], journal().report(0)
         settings = TraceSettings(breakdown=True)
         endings = [ending.Ending(settings, partial(replace, report, rank=rank)) for rank in range(SIZE)]
@@ -137,7 +137,7 @@ def test_two_ranks_of_each_clock_call_the_reference() -> None:
         clocks = [watching._clock if rank // 10 == 2 else f"clock {rank // 10}" for rank in range(SIZE)]
         watching.introduce({rank: [str(rank), [], 0, "", clock] for rank, clock in enumerate(clocks)}, True, Key())
         for watching._journal.rank in range(20, 30):
-            turns.append(watching._turn())
+            turns.append(watching._sampling_turn())
         assert turns == [4, 5] + [None] * 8
 
     forked(body)
@@ -147,7 +147,7 @@ def test_of_many_members_only_some_redirect() -> None:
     def redirects(member: int) -> bool:
         directory = Directory(addresses[member], None, Key())
         directory.learn({rank: json.dumps([at, rank, "", None]).encode() for rank, at in enumerate(addresses)})
-        return directory._redirects()
+        return directory._serves_redirects()
 
     addresses = [f"node{rank % 50}:{rank}" for rank in range(101)]
     assert [member for member in range(101) if redirects(member)] == [*range(32), 50, 100]
