@@ -315,8 +315,8 @@ def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communi
 
 def _bear_silence() -> None:
     """The heartbeat timeout then holds only for stopped ranks, which ranks of one machine tell from slow ones."""
-    given = pycoll.runtime.environment.patience._given
-    pycoll.runtime.environment.patience._given = lambda *how: given(*how) and max(given(*how), patience("tcp"))
+    given = pycoll.runtime.environment.patience._user_timeout
+    pycoll.runtime.environment.patience._user_timeout = lambda *how: given(*how) and max(given(*how), patience("tcp"))
 
 
 def _fork(

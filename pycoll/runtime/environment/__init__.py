@@ -1,1 +1,1 @@
-"""What this process was told: settings, its launcher and job, and where MPI and NCCL are."""
+"""Reads this process's environment: its settings, its launcher and job, and where MPI and NCCL are."""

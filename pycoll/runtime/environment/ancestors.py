@@ -1,4 +1,4 @@
-"""What this process's ancestors show about nested launchers. Variables alone do not, because they are inherited.
+"""Detects nested launchers from this process's ancestors. Variables alone cannot, because they are inherited.
 
 Where /proc is hidden, only multiprocessing's own state counts.
 """
@@ -47,7 +47,7 @@ def is_child_of_script() -> bool:
 
 
 def spawn_index() -> int | None:
-    """The number that torch.multiprocessing.spawn has given this process, or None if that has not started it."""
+    """Returns the index that torch.multiprocessing.spawn gave this process, or None if it was started otherwise."""
     if "torch.multiprocessing.spawn" not in sys.modules:
         return None
     process = vars(sys.modules["multiprocessing"].current_process())
@@ -67,7 +67,7 @@ def is_set_outside_mpi(name: str) -> bool:
 
 
 def ancestors() -> Iterator[Path]:
-    """Their folders in /proc, from the parent upwards. It ends by raising OSError."""
+    """Yields the /proc folders of this process's ancestors, from the parent upwards. It ends by raising OSError."""
     pid = os.getppid()
     while True:
         yield (process := Path(f"/proc/{pid}"))

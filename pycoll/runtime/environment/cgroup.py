@@ -16,7 +16,7 @@ _UNLIMITED = 1 << 62  # cgroup v1 shows the absence of a memory limit as nearly 
 
 
 def cpu_quotas() -> Quotas:
-    """They are read once per process, so that creating a group does not pay for it."""
+    """Returns this process's CPU quotas, which are cached so that creating a group does not read them again."""
     return _cpu_quotas(os.getpid())
 
 
@@ -24,14 +24,17 @@ def cpu_quotas() -> Quotas:
 def _cpu_quotas(_pid: int) -> Quotas:
     quotas = []
     for directory in _directories("cpu"):
-        match _numbers(directory, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"):
+        match _read_numbers(directory, "cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"):
             case [quota, period]:
                 quotas.append((directory.stat().st_ino, quota / period))
     return tuple(quotas)
 
 
 def granted_cpus(ranks: Iterable[Quotas]) -> float:
-    """How many CPUs ranks with these quotas may use together, at most one each. Ranks of one cgroup share its quota."""
+    """Returns how many CPUs ranks with these quotas may use together, at most one each.
+
+    Ranks of one cgroup share its quota.
+    """
     unlimited = 0
     nested: defaultdict[tuple[int, float], list[Quotas]] = defaultdict(list)
     for quotas in ranks:
@@ -44,28 +47,31 @@ def granted_cpus(ranks: Iterable[Quotas]) -> float:
 
 
 def memory_limits() -> list[tuple[int, int]]:
-    """The limit and the usage, in bytes, of each cgroup that has a limit."""
+    """Returns the limit and the usage, in bytes, of each cgroup that has a limit."""
     return [
-        (limit, sum(_numbers(directory, "memory.current", "memory.usage_in_bytes")))
+        (limit, sum(_read_numbers(directory, "memory.current", "memory.usage_in_bytes")))
         for directory in _directories("memory")
-        for limit in _numbers(directory, "memory.max", "memory.limit_in_bytes")
+        for limit in _read_numbers(directory, "memory.max", "memory.limit_in_bytes")
         if limit < _UNLIMITED
     ]
 
 
 @functools.cache
 def total_memory() -> int:
-    """The bytes that this machine has, or that its cgroups allow."""
+    """Returns the bytes of memory that this machine has, or that its cgroups allow."""
     return min([os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), *(limit for limit, _ in memory_limits())])
 
 
 def _directories(controller: str) -> list[Path]:
-    """A container has its own cgroup at the usual mount point, which is known even if /proc is hidden."""
+    """Returns the directories of this process's cgroups for a controller.
+
+    A container has its own cgroup at the usual mount point, which is known even if /proc is hidden.
+    """
     return [Path(name) for name in dict.fromkeys(["/sys/fs/cgroup", *_core.cgroup_directories(controller)])]
 
 
-def _numbers(directory: Path, *names: str) -> list[int]:
-    """The numbers in those of the files that exist, without "max" and -1, which mean no limit."""
+def _read_numbers(directory: Path, *names: str) -> list[int]:
+    """Returns the numbers in those of the files that exist, without "max" and -1, which mean no limit."""
     words = []
     for name in names:
         with suppress(OSError):

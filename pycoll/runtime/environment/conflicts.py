@@ -32,7 +32,7 @@ def refuse_shared_rank() -> None:
 
 
 def report_launchers(rank: int, size: int) -> None:
-    """For a process that has become this rank of so many."""
+    """Warns if nested or conflicting launchers disagree with the rank and size that this process has taken."""
     job, by_mpi = find_job(), launcher.mpi_launcher()
     if size == 1 and launcher.default_group() is None and ancestors.spawn_index() == 1:
         _warn_once(f"each process of torch.multiprocessing.spawn is rank 0 of 1; for one job, {_REMEDY}")
@@ -52,14 +52,14 @@ def report_launchers(rank: int, size: int) -> None:
 
 
 def report_group(rank: int, size: int) -> None:
-    """For a world that was not made from torch's default group."""
+    """Warns if torch's default group disagrees with a world that was not made from it."""
     if (dist := launcher.torch_group()) and (size == dist.get_world_size() or dist.get_rank() == 0):
         choice = "keeping the launcher's ranks" if size > 1 else "staying alone, since init() came before that group"
         _report_difference((rank, size), (dist.get_rank(), dist.get_world_size()), "torch's default group has", choice)
 
 
 def _report_difference(own: tuple[int, int], other: tuple[int, int], source: str, choice: str) -> None:
-    """Each pair is a rank and a size. Only the ranks whose numbers differ can see another order."""
+    """Warns if two (rank, size) pairs differ. Only the ranks whose numbers differ can notice another order."""
     if own[1] != other[1]:
         _warn_once(f"pycoll has {counted(own[1], 'rank')}, but {source} {other[1]}; {choice}")
     elif own[0] > other[0]:
@@ -67,5 +67,5 @@ def _report_difference(own: tuple[int, int], other: tuple[int, int], source: str
 
 
 @cache
-def _warn_once(sentence: str) -> None:
-    log.warning("init: %s", sentence)
+def _warn_once(message: str) -> None:
+    log.warning("init: %s", message)

@@ -15,7 +15,7 @@ from pathlib import Path
 from ...base.files import read_text
 from ...errors import InvalidArgument
 
-MOST_ENTRIES = 200_000  # with ranges expanded; PBS writes one for each slot
+MOST_ENTRIES = 200_000  # counted after ranges are expanded; PBS writes one entry for each slot
 MOST_SLOTS = 100_000  # of one entry
 LONGEST_LINE = 1 << 20  # characters
 LONGEST_NAME = 512  # characters, with the user; DNS allows 253
@@ -34,7 +34,10 @@ _IGNORED = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose th
 
 @dataclass(frozen=True)
 class Host:
-    """name: as ssh takes it, so an IPv6 address has no brackets. slots: None where the entry states none."""
+    """One entry of a host list.
+
+    name: as ssh takes it, so an IPv6 address has no brackets. slots: None if the entry states none.
+    """
 
     name: str
     slots: int | None = None
@@ -55,21 +58,24 @@ class Host:
 
 
 def parse_hosts(source: str, text: str) -> list[Host]:
-    """The entries of a list with commas, in order. Raises InvalidArgument, which begins with `source`."""
-    return _collect(source, [(source, text)])
+    """Returns the entries of a comma-separated list, in order. Raises InvalidArgument, which begins with `source`."""
+    return _parse_lines(source, [(source, text)])
 
 
 def read_hostfile(option: str, path: Path) -> list[Host]:
-    """The entries of a file, in order. Raises InvalidArgument, which names the file and the line."""
+    """Returns the entries of a host file, in order. Raises InvalidArgument, which names the file and the line."""
     lines = enumerate(read_text(option, path).split("\n"), 1)
     # Files that were joined by `cat` have a byte order mark in the middle.
     texts = ((number, line.partition("#")[0].removeprefix("\ufeff")) for number, line in lines if line)
-    return _collect(f"{option}: {path}", ((f"{option}: {path}, line {number}", text) for number, text in texts if text))
+    return _parse_lines(
+        f"{option}: {path}", ((f"{option}: {path}, line {number}", text) for number, text in texts if text)
+    )
 
 
 def place(entries: Sequence[Host], ranks: int | None = None) -> list[Host]:
-    """Each host that gets ranks, once, with their number as its slots. Slots are filled in order, as mpirun does.
+    """Distributes ranks over hosts, and returns each host that gets some, with their number as its slots.
 
+    Slots are filled in order, as mpirun does.
     Where no entry states slots, the entries share `ranks` evenly. Raises ValueError if the slots are too few.
     """
     counts = [entry.ranks for entry in entries]
@@ -93,11 +99,11 @@ def place(entries: Sequence[Host], ranks: int | None = None) -> list[Host]:
 
 
 def is_local(host: Host) -> bool:
-    """Whether its ranks are started without ssh."""
+    """Whether a host's ranks are started without ssh."""
     return host.name.lower() in ("localhost", "127.0.0.1")
 
 
-def _collect(source: str, lines: Iterable[tuple[str, str]]) -> list[Host]:
+def _parse_lines(source: str, lines: Iterable[tuple[str, str]]) -> list[Host]:
     found: list[Host] = []
     for where, line in lines:
         if len(line) > LONGEST_LINE:
@@ -107,15 +113,15 @@ def _collect(source: str, lines: Iterable[tuple[str, str]]) -> list[Host]:
         for entry in filter(None, map(str.strip, [of_sge[1]] if of_sge else _ENTRY.findall(line))):
             try:
                 found += _hosts_of(entry, MOST_ENTRIES - len(found))
-            except ValueError as wrong:
+            except ValueError as error:
                 shown = entry if len(entry) <= 80 else f"{entry[:77]}..."
-                raise InvalidArgument(f"{where}: {shown!r} is not a valid host: {wrong}") from None
+                raise InvalidArgument(f"{where}: {shown!r} is not a valid host: {error}") from None
     if not found:
         raise InvalidArgument(f"{source}: no host is named")
     return found
 
 
-def _hosts_of(entry: str, room: int) -> list[Host]:
+def _hosts_of(entry: str, capacity: int) -> list[Host]:
     if not re.sub(r"[\t\N{NO-BREAK SPACE}]", "", entry).isprintable():
         raise ValueError("it has a control character, or an invisible one")
     word = entry.split(None, 1)[0]
@@ -126,10 +132,10 @@ def _hosts_of(entry: str, room: int) -> list[Host]:
         pattern, rest = found[0], entry[found.end() :]
     else:
         raise ValueError(f"wanted {_FORMS}, with an IPv6 address in brackets as in [::1]:2")
-    slots, login, site = _attributes(rest)
+    slots, login, site = _parse_attributes(rest)
     if login and "@" not in pattern:
         pattern = f"{login}@{pattern}"
-    return [Host(_checked(name), slots, site) for name in _expand(pattern, room)]
+    return [Host(_checked_name(name), slots, site) for name in _expand(pattern, capacity)]
 
 
 def _is_ipv6(text: str) -> bool:
@@ -141,8 +147,8 @@ def _is_ipv6(text: str) -> bool:
         return False
 
 
-def _attributes(text: str) -> tuple[int | None, str, str]:
-    """The slots, the user and the site, from what follows a name."""
+def _parse_attributes(text: str) -> tuple[int | None, str, str]:
+    """Parses the slots, the user and the site from the text after a host name."""
     if not text:
         return None, "", ""
     words = re.sub(" ?= ?", "=", " ".join(text.strip().removeprefix(":").split())).split()
@@ -164,45 +170,45 @@ def _attributes(text: str) -> tuple[int | None, str, str]:
             )
         if stated.setdefault(kind, value) != value:
             raise ValueError(f"it states {kind[0]} twice")
-    slots, most = (_slots(stated[kind]) if kind in stated else None for kind in (_SLOTS, _MAX_SLOTS))
+    slots, most = (_parse_slots(stated[kind]) if kind in stated else None for kind in (_SLOTS, _MAX_SLOTS))
     if slots and most and slots > most:
         raise ValueError("it has more slots than max_slots")
     return slots or most, stated.get(_USER, ""), stated.get(_SITE, "")
 
 
-def _slots(text: str) -> int:
+def _parse_slots(text: str) -> int:
     if not re.fullmatch(r"\d{1,18}", text) or not 1 <= int(text) <= MOST_SLOTS:
         hint = ", and an IPv6 address in brackets as in [::1]:2" if ":" in text else ""
         raise ValueError(f"wanted {_FORMS}, with 1 to {MOST_SLOTS:,} slots{hint}")
     return int(text)
 
 
-def _expand(pattern: str, room: int) -> Iterator[str]:
-    """The names that "n[08-10,12]" stands for. They are counted before the first is made."""
+def _expand(pattern: str, capacity: int) -> Iterator[str]:
+    """Yields the names that a pattern such as "n[08-10,12]" stands for. They are counted before the first is made."""
     user, at, address = pattern.rpartition("@")
     if re.fullmatch(r"\[[^\[\],]+\]", address):  # brackets around a whole address are those of IPv6
         parts = [user + at + address[1:-1]]
     else:
         parts = re.split(r"\[([^\[\]]*)\]", pattern)
-    groups = [[_span(text) for text in group.split(",")] for group in parts[1 : 2 * LONGEST_NAME : 2]]
+    groups = [[_parse_range(text) for text in group.split(",")] for group in parts[1 : 2 * LONGEST_NAME : 2]]
     if sum(map(len, parts[::2])) + len(parts) // 2 > LONGEST_NAME:
         raise ValueError(f"its name is longer than the limit of {LONGEST_NAME} characters")
-    if math.prod(sum(len(numbers) for numbers, _ in group) for group in groups) > room:
+    if math.prod(sum(len(numbers) for numbers, _ in group) for group in groups) > capacity:
         raise ValueError(f"it takes the list over the limit of {MOST_ENTRIES:,} entries")
     choices = [[f"{number:0{width}}" for numbers, width in group for number in numbers] for group in groups]
     for chosen in itertools.product(*choices):
         yield "".join(itertools.chain(*zip(parts[::2], (*chosen, ""), strict=True)))
 
 
-def _span(text: str) -> tuple[range, int]:
-    """The numbers of "08-10" or "12", and how many digits they are padded to."""
+def _parse_range(text: str) -> tuple[range, int]:
+    """Returns the numbers of "08-10" or "12", and how many digits they are padded to."""
     found = re.fullmatch(r"(\d{1,18})(?:-(\d{1,18}))?", text)
     if not found or int(found[1]) > int(found[2] or found[1]):
         raise ValueError("wanted ascending numbers in its brackets, as in node[01-04,7]")
     return range(int(found[1]), int(found[2] or found[1]) + 1), len(found[1])
 
 
-def _checked(name: str) -> str:
+def _checked_name(name: str) -> str:
     user, at, address = name.rpartition("@")
     if name.startswith("-") or address.startswith("-"):
         raise ValueError("it begins with -, so ssh and mpirun would take it for an option")

@@ -1,4 +1,4 @@
-"""What a launcher says of this process: its rank, how many ranks there are, and where rank 0 waits for the others."""
+"""Reads from a launcher's variables this process's rank, the world size, and rank 0's address."""
 
 import os
 import re
@@ -9,15 +9,16 @@ from dataclasses import dataclass
 from ...errors import InvalidArgument
 from .hostlist import parse_hosts
 
-PORT = 29500  # where nothing names one: torchrun's
+PORT = 29500  # torchrun's default, used if nothing names a port
 BY_RANK = "RANK and WORLD_SIZE"  # the launcher of a Job with torchrun's variables
 BY_SLURM = "SLURM_PROCID"
 
 
 @dataclass(frozen=True)
 class Job:
-    """host, port: where rank 0 listens. launcher: whose variables say so. id: that no other job has, or "".
+    """This process's rank in a job, and the job's rendezvous address.
 
+    host, port: where rank 0 listens. launcher: the source of these values. id: unique to the job, or "".
     root: the rank that listens in place of rank 0. inner: its listener's name behind a shared port, or "".
     """
 
@@ -39,7 +40,7 @@ class Job:
 
 
 def find_job(env: Mapping[str, str] = os.environ) -> Job | None:
-    """None where no launcher that starts ranks without MPI has left its variables.
+    """Returns the job that the variables of a launcher other than MPI describe, or None if there are none.
 
     Raises InvalidArgument where they are wrong, or contradict each other.
     """
@@ -47,7 +48,7 @@ def find_job(env: Mapping[str, str] = os.environ) -> Job | None:
 
 
 def launchers_id(job: Job, env: Mapping[str, str] = os.environ) -> str:
-    """The id of a launcher that has started all ranks of the job, or "". Ranks of several Slurm steps have none."""
+    """Returns the job id of a launcher that started all ranks, or "". Ranks of several Slurm steps have none."""
     if (run := env.get("TORCHELASTIC_RUN_ID", "none")) != "none" and env.get("WORLD_SIZE") == str(job.size):
         return f"torchrun {run}"
     step = env.get("SLURM_PROCID"), env.get("SLURM_STEP_NUM_TASKS")
@@ -57,7 +58,7 @@ def launchers_id(job: Job, env: Mapping[str, str] = os.environ) -> str:
 
 
 def job_at(rank: int, size: int, address: str) -> Job:
-    """By hand: `address` is "host:port" of rank 0, or "host"."""
+    """Returns the job for explicit arguments, where `address` is rank 0's "host:port" or "host"."""
     host, colon, port = address.strip().rpartition(":")
     if not colon or address.strip().endswith("]"):
         host, port = address.strip(), str(PORT)
@@ -67,26 +68,27 @@ def job_at(rank: int, size: int, address: str) -> Job:
 
 
 def _by_torchrun(env: Mapping[str, str]) -> Job | None:
-    """torchrun, `pycoll run`, torch.multiprocessing and by hand."""
+    """Reads RANK and WORLD_SIZE, as set by torchrun, `pycoll run`, torch.multiprocessing or the user."""
     if not all(name in env for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")):
         return None
-    size, here = number_in(env, "WORLD_SIZE"), number_in(env, "LOCAL_WORLD_SIZE", 1)
-    if here > size > 1:  # some clouds count nodes there
+    size, local_size = number_in(env, "WORLD_SIZE"), number_in(env, "LOCAL_WORLD_SIZE", 1)
+    if local_size > size > 1:  # Some clouds count nodes in WORLD_SIZE.
         raise InvalidArgument(
-            f"init: WORLD_SIZE is {size} and LOCAL_WORLD_SIZE {here}, so WORLD_SIZE and RANK seem to count nodes; "
-            "wanted the total number of processes and this process's global rank"
+            f"init: WORLD_SIZE is {size} and LOCAL_WORLD_SIZE {local_size}, so WORLD_SIZE and RANK seem to count "
+            "nodes; wanted the total number of processes and this process's global rank"
         )
     return Job(number_in(env, "RANK"), size, env["MASTER_ADDR"], number_in(env, "MASTER_PORT"), BY_RANK)
 
 
 def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
-    """Kubeflow's trainer tells torchrun about nodes, which this process may be alone on."""
+    """Reads the node variables that Kubeflow's trainer sets for torchrun, if each node has one process."""
     if not all(name in env for name in ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR")):
         return None
-    here = env.get("PET_NPROC_PER_NODE", "1")
-    if here != "1":
+    local_size = env.get("PET_NPROC_PER_NODE", "1")
+    if local_size != "1":
         raise InvalidArgument(
-            f"init: PET_NPROC_PER_NODE is {here}, but nothing says which of them this process is; start it by torchrun"
+            f"init: PET_NPROC_PER_NODE is {local_size}, but nothing says which of them this process is; "
+            "start it by torchrun"
         )
     port = number_in(env, "PET_MASTER_PORT", PORT)
     return Job(
@@ -95,7 +97,7 @@ def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
 
 
 def _by_indexed_job(env: Mapping[str, str]) -> Job | None:
-    """An Indexed Job of Kubernetes: host names end with the index, and the manifest says how many there are."""
+    """Reads a Kubernetes Indexed Job, whose host names end with the index and whose manifest sets WORLD_SIZE."""
     if "JOB_COMPLETION_INDEX" not in env or "WORLD_SIZE" not in env:
         return None
     index = number_in(env, "JOB_COMPLETION_INDEX")
@@ -105,17 +107,17 @@ def _by_indexed_job(env: Mapping[str, str]) -> Job | None:
 
 
 def _by_slurm(env: Mapping[str, str]) -> Job | None:
-    """srun, not the batch script itself."""
+    """Reads the variables of an srun step, which the batch script itself does not have."""
     if not all(name in env for name in ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_NODELIST")):
         return None
     job, step = number_in(env, "SLURM_JOB_ID", 0), number_in(env, "SLURM_STEP_ID", 0)
-    port = 12000 + (job * 64 + step) % 20000  # below those that systems give away
+    port = 12000 + (job * 64 + step) % 20000  # below the ephemeral ports
     first = first_host(env["SLURM_STEP_NODELIST"])
     return Job(number_in(env, "SLURM_PROCID"), number_in(env, "SLURM_STEP_NUM_TASKS"), first, port, BY_SLURM)
 
 
 def first_host(hosts: str) -> str:
-    """Of a list as Slurm writes it: "node[07-09,12],other" begins with node07."""
+    """Returns the first host of a Slurm node list, such as node07 for "node[07-09,12],other"."""
     return parse_hosts("init: SLURM_STEP_NODELIST", hosts)[0].name
 
 

@@ -21,7 +21,7 @@ def is_short(secret: str) -> bool:
 
 @functools.cache
 def warn_of_short_secret(secret: str, source: str = "PYCOLL_SECRET") -> None:
-    """Warns once. A handshake or a certificate is enough to test guesses offline."""
+    """Warns once if the secret is short. A handshake or a certificate is enough to test guesses offline."""
     if is_short(secret):
         log.warning(
             "%s is too short (under %d characters), and whoever guesses it can join the job and run code in it; "
@@ -33,7 +33,7 @@ def warn_of_short_secret(secret: str, source: str = "PYCOLL_SECRET") -> None:
 
 
 def is_secure() -> bool:
-    """An identity says so by itself. Raises InvalidArgument."""
+    """Whether the job is secure, which setting PYCOLL_IDENTITY implies. Raises InvalidArgument."""
     if variables.flag("PYCOLL_SECURE") is False and secured_by():
         raise InvalidArgument("init: PYCOLL_SECURE is off and PYCOLL_IDENTITY is set, wanted one of the two")
     return bool(secured_by())
@@ -48,7 +48,10 @@ def clear_key(*, joins: bool) -> Key:
 
 
 def job_key() -> Key:
-    """Raises InvalidArgument, and TransportError if a secure job finds no OpenSSL."""
+    """Returns the job's key, with a guard if the job is secure.
+
+    Raises InvalidArgument, and TransportError if a secure job finds no OpenSSL.
+    """
     join = variables.items("PYCOLL_JOIN")
     key = clear_key(joins=bool(join))
     if not is_secure():

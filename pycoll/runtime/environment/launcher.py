@@ -1,4 +1,4 @@
-"""Finds out how this process was started, and by whose MPI."""
+"""Finds out how this process was started, and by which MPI implementation."""
 
 import logging
 import os
@@ -17,26 +17,26 @@ from .settings import Settings
 
 
 def mpi_launcher() -> str | None:
-    """The MPI whose mpirun started this process: "Open MPI", "MPICH", "another MPI", or None if none did."""
+    """Returns the MPI that launched this process: "Open MPI", "MPICH", "another MPI", or None."""
     env = os.environ
     if "OMPI_COMM_WORLD_SIZE" in env:
         return OPEN_MPI
     if "PMI_RANK" in env:
-        return MPICH  # hydra: MPICH and its kin
+        return MPICH  # Hydra launches MPICH and its derivatives.
     if "PMIX_RANK" in env:
         return "another MPI"  # srun --mpi=pmix
     return None
 
 
 def mpi_size() -> int | None:
-    """Ranks that an MPI's launcher says there are; None if it does not say."""
+    """Returns the world size that an MPI launcher has set, or None."""
     names = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS")
     found = next((os.environ[name] for name in names if os.environ.get(name, "").isdigit()), None)
     return None if found is None else int(found)
 
 
 def mpi_rank() -> int | None:
-    """This process's rank according to an MPI's launcher, which may have started only an ancestor."""
+    """Returns this process's rank according to an MPI's launcher, which may have started only an ancestor."""
     return next((int(os.environ[name]) for name in ancestors.MPI_RANKS if os.environ.get(name, "").isdecimal()), None)
 
 
@@ -58,7 +58,7 @@ def group_is_innermost() -> bool:
 
 
 def inner_launcher() -> str:
-    """Who has started this job's ranks inside the tasks of an MPI's launcher, or "" if the tasks are the ranks."""
+    """Names what started this job's ranks inside an MPI launcher's tasks; "" if the tasks are the ranks."""
     from .job import BY_RANK, find_job
 
     if not mpi_launcher():
@@ -77,8 +77,10 @@ def inner_launcher() -> str:
 
 
 def starting_mpi() -> str | None:
-    """Like mpi_launcher(), but None for the ranks of an inner launcher, and for those of srun that pycoll's MPI could
-    not join: they find each other without."""
+    """Returns mpi_launcher() if the ranks are to rendezvous through that MPI, and else None.
+
+    The ranks of an inner launcher do without MPI, as do those of srun whose MPI pycoll cannot load.
+    """
     if not (by_mpi := mpi_launcher()) or inner_launcher():
         return None
     from .job import find_job
@@ -101,13 +103,13 @@ worlds_from_torch = 0
 
 
 def default_group() -> Any | None:
-    """torch.distributed's default group, if there is one."""
+    """Returns torch.distributed's default group, if there is one."""
     dist = sys.modules.get("torch.distributed")
     return dist.group.WORLD if dist is not None and dist.is_available() and dist.is_initialized() else None
 
 
 def timeout_of(group: Any) -> float | None:
-    """A process group's timeout in seconds, or None if its backend does not tell."""
+    """Returns a process group's timeout in seconds, or None if its backend does not tell."""
     for device in getattr(group, "_device_types", ()):
         with suppress(AttributeError, RuntimeError):
             return float(group._get_backend(device).options._timeout.total_seconds())
@@ -115,7 +117,7 @@ def timeout_of(group: Any) -> float | None:
 
 
 def torch_group() -> ModuleType | None:
-    """torch.distributed, where its default group is there and has several ranks."""
+    """Returns torch.distributed if its default group exists and has several ranks, and else None."""
     dist = sys.modules.get("torch.distributed")
     return dist if dist and default_group() is not None and dist.get_world_size() > 1 else None
 
@@ -131,7 +133,10 @@ def by_torchrun() -> bool:
 
 
 def _mark_of_torchrun() -> str:
-    """The variable that shows torchrun, or "". `pycoll run` sets the same variables, except that of the store."""
+    """Returns the name of the variable that reveals torchrun, or "".
+
+    `pycoll run` sets the same variables, except that of the store.
+    """
     mark = "TORCHELASTIC_USE_AGENT_STORE" if "PYCOLL_RUN_DIR" in os.environ else "TORCHELASTIC_RUN_ID"
     return mark if mark in os.environ else ""
 
@@ -151,7 +156,7 @@ _SIZES = (
 
 
 def later_rank(names: tuple[str, ...] = ("RANK", "PMIX_RANK", "PMI_RANK")) -> str | None:
-    """The first of these variables that gives this process a rank above 0."""
+    """Returns the first of these variables that gives this process a rank above 0."""
     return next((name for name in names if os.environ.get(name, "").lstrip("0").isdigit()), None)
 
 
@@ -173,7 +178,10 @@ def refuse_to_be_alone() -> None:
 
 
 def refuse_mpi_alone() -> None:
-    """For a world of one rank that MPI has made, as it does when it cannot reach its launcher."""
+    """Raises TransportError if MPI has made a world of one rank although the launcher started more.
+
+    MPI does that when it cannot reach its launcher.
+    """
     if (mpi_size() or 1) > 1 or later_rank(("PMIX_RANK", "PMI_RANK")):
         refuse_to_be_alone()
 
@@ -184,13 +192,13 @@ def mpi4py_initialized() -> bool:
 
 
 def mpi4py_size() -> int:
-    """Of its world, which may come from a launcher that pycoll does not know; 1 unless mpi4py's MPI is running."""
+    """Returns the size of mpi4py's world, whose launcher pycoll may not know, or 1 if that MPI is not running."""
     mpi = sys.modules.get("mpi4py.MPI")
     return mpi.COMM_WORLD.size if mpi and mpi.Is_initialized() and not mpi.Is_finalized() else 1
 
 
 def refuse_if_mpi4py_is_alone() -> None:
-    """For a communicator that the program takes from mpi4py, whose ranks torchrun or plain srun has started."""
+    """Raises TransportError if mpi4py's world has one rank although torchrun or plain srun started several."""
     from .job import find_job
 
     if mpi4py_initialized() and mpi4py_size() == 1 and (job := find_job()) and job.size > 1:
@@ -201,17 +209,17 @@ def refuse_if_mpi4py_is_alone() -> None:
 
 
 def load_mpi() -> ModuleType:
-    """Our module for the MPI here, ready for use. Raises TransportError with what does not fit."""
+    """Returns pycoll's extension module for this process's MPI. Raises TransportError if none fits."""
     return load(mpi_launcher())[0]
 
 
 _LEAST_FINALIZE_SECONDS = 30.0
 
-_link: Any | None = None  # of all ranks
-_links: list[Any] = []  # all that this process has made, in order
-_is_running = False  # MPI, as far as pycoll has seen
+_link: Any | None = None  # the link of all ranks
+_links: list[Any] = []  # all links that this process has made, in order
+_is_running = False  # MPI is running, as far as pycoll has seen.
 _is_incomplete = False  # Some rank did not come when a link was made.
-_lost = False  # ranks, and the others went on
+_has_lost_ranks = False  # Ranks were lost, and the others went on.
 _finalize_seconds = _LEAST_FINALIZE_SECONDS
 
 
@@ -227,7 +235,7 @@ def is_single_threaded(mpi: Any) -> bool:
 
 
 def initialize(mpi: Any) -> None:
-    """Begins MPI, if nobody has. Raises TransportError if this thread may not call it."""
+    """Initializes MPI unless that has been done. Raises TransportError if this thread may not call it."""
     global _is_running
     mpi.initialize()
     _is_running = True
@@ -251,7 +259,7 @@ def _new_link(mpi: Any, handle: int, settings: Settings) -> Any:
 
 
 def world_link(mpi: Any, settings: Settings) -> Any:
-    """The _mpi.Link of all ranks that MPI has started. Begins MPI if nobody has; collective at the first call."""
+    """Returns the _mpi.Link of MPI's world, initializing MPI if needed. The first call is collective."""
     global _link
     initialize(mpi)
     if _link is None:
@@ -260,12 +268,12 @@ def world_link(mpi: Any, settings: Settings) -> Any:
 
 
 def has_world_link() -> bool:
-    """The same on all ranks."""
+    """Whether world_link() has made its link, which is the same on all ranks."""
     return _link is not None
 
 
 def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
-    """An _mpi.Link that has the ranks of an MPI communicator. Collective over them.
+    """Returns an _mpi.Link that has the ranks of an MPI communicator. Collective over them.
 
     A link lives as long as its process, so it is used again. All its ranks have made it, and so choose the same one.
     """
@@ -274,7 +282,7 @@ def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
 
 
 def warn_of_fatal_losses() -> None:
-    """Says so where the launcher ends all ranks when one is lost: nobody can go on then."""
+    """Warns if the launcher aborts all ranks when one is lost, so that survivors cannot continue."""
     ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
     if "PYCOLL_RUN_DIR" in os.environ and ulfm != "0":  # `pycoll run` tells an MPI not to, unless `--ulfm off`.
         return
@@ -293,23 +301,23 @@ def warn_of_fatal_losses() -> None:
 
 
 def note_loss() -> None:
-    """Ranks have been lost, and the others go on: all know that MPI cannot end well."""
-    global _lost
-    _lost = True
+    """Records that ranks have been lost while the others continue, so that MPI cannot finalize cleanly."""
+    global _has_lost_ranks
+    _has_lost_ranks = True
 
 
 def finalize(healthy: bool, failed: bool) -> None:
-    """Has MPI finalized after Python's end, if we have begun it, once all ranks have come to theirs.
+    """Schedules MPI_Finalize for after Python's exit, once all ranks have exited, if pycoll initialized MPI.
 
-    healthy: this one's program has, and can wait for the others'. failed: somebody has been told of a failure.
+    healthy: this rank's program has ended normally, and can wait for the others. failed: a failure has been reported.
     """
     if _is_running:
-        warns = not (failed or _lost) and log.isEnabledFor(logging.WARNING)
+        warns = not (failed or _has_lost_ranks) and log.isEnabledFor(logging.WARNING)
         load_mpi().end_at_exit(healthy and not _is_incomplete, _finalize_seconds, warns)
 
 
 def finalize_in_fork(healthy: bool, failed: bool) -> None:
-    """As finalize(), but at once, since a fork runs no exit handlers."""
+    """Finalizes MPI at once, since a forked child runs no exit handlers. The arguments are those of finalize()."""
     finalize(healthy, failed)
     if _is_running:
         load_mpi().end()

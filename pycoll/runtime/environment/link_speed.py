@@ -11,14 +11,17 @@ _MBIT = 1e6 / 8
 FASTEST = 4096 * _MBIT  # Faster links choose alike, and a short probe would only time the processors.
 # Over a long round trip TCP needs seconds to show a rate. Too low a guess costs a call one latency, whereas too high a
 # one can multiply its bytes.
-_ASSUMED = 16 * _MBIT
+_ASSUMED_RATE = 16 * _MBIT
 # A probe reads less than the nominal rate. This keeps 10, 20, 50, 100, 200 and 1000 Mbit/s away from a boundary.
 _ROUNDING = 2.4
 _LONGEST_TRIP = 60.0  # seconds
 
 
 class LinkSpeed(NamedTuple):
-    """rate: bytes a second. round_trip: seconds, without queues. is_lower_bound: the link may be many times as fast."""
+    """The bandwidth and latency of a link.
+
+    rate: bytes a second. round_trip: seconds, without queues. is_lower_bound: the link may be many times as fast.
+    """
 
     rate: float
     round_trip: float
@@ -26,13 +29,14 @@ class LinkSpeed(NamedTuple):
 
     @staticmethod
     def rounded(rate: float, round_trip: float, window: float = math.inf) -> LinkSpeed:
-        """Rounds so coarsely that runs on one network agree: to a power of four Mbit/s, and down to one of two ms.
+        """Returns a speed rounded so coarsely that runs on one network agree.
 
+        The rate becomes a power of four Mbit/s, and the round trip is rounded down to a power of two ms.
         rate: 0 if it could not be measured. window: the bytes that the probe is sure to have had in flight.
         """
         trip = rounded_trip(round_trip)
         if not rate:
-            return LinkSpeed(_ASSUMED, trip, True)
+            return LinkSpeed(_ASSUMED_RATE, trip, True)
         power = math.floor(math.log(min(rate, FASTEST) / _MBIT * _ROUNDING, 4))
         rounded = 4.0 ** max(power, -1) * _MBIT
         return LinkSpeed(rounded, trip, rounded == FASTEST or (rate * round_trip > window and trip > 0))
@@ -51,25 +55,25 @@ class LinkSpeed(NamedTuple):
 
 
 class PinnedSpeed(LinkSpeed):
-    """inside: the link inside this host's site, which may differ from site to site."""
+    """A speed that PYCOLL_LINK sets. inside: the link inside this host's site, which may differ from site to site."""
 
     inside = LinkSpeed(FASTEST, 0.0, True)
 
 
 def rounded_trip(seconds: float) -> float:
-    """Down to a power of two ms, or to 0."""
+    """Rounds a round trip down to a power of two milliseconds, or to 0 below 1 ms."""
     return 2.0 ** math.floor(math.log2(seconds * 1e3)) / 1e3 if seconds >= 1e-3 else 0.0
 
 
 def pinned_speed(given: str) -> PinnedSpeed | None:
-    """What PYCOLL_LINK says. Raises InvalidArgument."""
+    """Parses the value of PYCOLL_LINK, and returns None if it is empty. Raises InvalidArgument."""
     if not given:
         return None
     with suppress(ValueError):
         between, has_inside, inside = given.partition(":")
-        speed = PinnedSpeed(*_parsed(between))
+        speed = PinnedSpeed(*_parse_speed(between))
         if has_inside:
-            speed.inside = _parsed(inside)
+            speed.inside = _parse_speed(inside)
         return speed
     raise InvalidArgument(
         f"init: PYCOLL_LINK is {given!r}, wanted a rate from 8kbit/s on and a round trip of up to 60s, with their "
@@ -77,7 +81,7 @@ def pinned_speed(given: str) -> PinnedSpeed | None:
     )
 
 
-def _parsed(text: str) -> LinkSpeed:
+def _parse_speed(text: str) -> LinkSpeed:
     rate, trip = map(str.strip, text.split(","))
     speed = LinkSpeed(parse_rate(rate.removesuffix("+")), parse_seconds(trip), rate.endswith("+"))
     # Without its unit, a round trip that was meant in milliseconds would count as seconds.

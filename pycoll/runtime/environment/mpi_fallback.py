@@ -1,4 +1,4 @@
-"""Ranks that an MPI's launcher has started, but whose MPI pycoll cannot load, meet at rank 0 as others do.
+"""Falls back to the TCP rendezvous for ranks that an MPI launcher has started, but whose MPI pycoll cannot load.
 
 A job that leaves a fast network unused, for this reason or another, says why.
 """
@@ -18,11 +18,14 @@ from .settings import Settings, named_mpi_library
 
 _PORTS = range(20000, 29000)  # They lie below torchrun's, and below those that the system assigns.
 
-_has_warned = False  # of a slow network
+_has_warned = False  # A slow network has been warned of.
 
 
 def why_no_mpi(settings: Settings) -> str:
-    """ "reason; remedy", or "" if MPI can be used. Raises TransportError instead if the user has asked for MPI."""
+    """Returns "reason; remedy" if MPI cannot be used, and else "".
+
+    Raises TransportError instead if the user has asked for MPI.
+    """
     if settings.transport != "mpi" and mpi_task.is_used_up():
         return "a forked process has initialized MPI in this one's place; set PYCOLL_TRANSPORT=tcp in that process"
     try:
@@ -35,7 +38,10 @@ def why_no_mpi(settings: Settings) -> str:
 
 
 def fallback_job(why: str) -> Job:
-    """From the launcher's variables. why: of why_no_mpi(). Raises TransportError if the ranks cannot meet."""
+    """Returns the job for a rendezvous without MPI, from the launcher's variables.
+
+    why: the result of why_no_mpi(). Raises TransportError if the ranks cannot meet.
+    """
     env, by_mpi, rank, size = os.environ, launcher.starting_mpi(), _rank(), launcher.mpi_size()
     if (job := find_job()) and (not by_mpi or (job.launcher == BY_RANK and size in (None, job.size))):
         return job
@@ -71,7 +77,7 @@ def fallback_job(why: str) -> Job:
 
 
 def warn_of_slow_network(settings: Settings, transport: str) -> None:
-    """For rank 0 of a group on several hosts, between which `transport`, "mpi" or "tcp", carries the data.
+    """Warns if the transport between hosts, "mpi" or "tcp", leaves a faster network unused. Rank 0 calls this.
 
     Stays silent on a machine without a fast adapter, unless mpirun or srun's PMI shows that the user counts on MPI.
     """
@@ -98,7 +104,10 @@ def _has_address(settings: Settings) -> bool:
 
 
 def _why_tcp(settings: Settings) -> str:
-    """ "reason; remedy", or "" if MPI has started the ranks and can be loaded. Its link then gives the reason."""
+    """Returns "reason; remedy" for the use of TCP.
+
+    It returns "" if MPI has started the ranks and can be loaded, since the MPI link then gives the reason.
+    """
     env = os.environ
     if settings.key.guard:
         return "the job is secure and MPI does not encrypt; PYCOLL_TRANSPORT=tcp accepts that"
@@ -121,11 +130,11 @@ def _why_tcp(settings: Settings) -> str:
     return reason and f"{reason}; to use MPI, {remedy}"
 
 
-def _warn_once(sentence: str) -> None:
+def _warn_once(message: str) -> None:
     global _has_warned
     if not _has_warned:
         _has_warned = True
-        log.warning("init: %s", sentence)
+        log.warning("init: %s", message)
 
 
 def _rank() -> int | None:
@@ -134,7 +143,10 @@ def _rank() -> int | None:
 
 
 def _launcher_pid() -> int:
-    """MPICH names no job, but a host's ranks have one nearest ancestor that is neither a rank nor a rank's wrapper."""
+    """Returns the pid of the nearest ancestor that is neither a rank nor a rank's wrapper.
+
+    It identifies the job on this host, since MPICH gives jobs no name.
+    """
     pid = os.getppid()
     with suppress(OSError):
         while b"MPI_LOCALRANKID=" in Path(f"/proc/{pid}/environ").read_bytes():

@@ -17,16 +17,17 @@ _DEVICES = Path("/sys/class")
 
 
 def describe_mpi() -> str:
-    """Such as "Open MPI 5.0.11, ob1 over sm, tcp" or "MPICH 5.0.2, ch4:ofi over tcp"; "" unless an MPI is running.
+    """Describes the running MPI and its network, or returns "" if none runs.
 
+    Examples are "Open MPI 5.0.11, ob1 over sm, tcp" and "MPICH 5.0.2, ch4:ofi over tcp".
     Never raises, and does not communicate.
     """
     found = ""
     try:
         if (library := loaded_library()) and is_running(library):
             found = str(library)
-            ask = {OPEN_MPI: _of_open_mpi, MPICH: _of_mpich}.get(library.vendor)
-            if network := ask and ask(library):
+            find_network = {OPEN_MPI: _open_mpi_network, MPICH: _mpich_network}.get(library.vendor)
+            if network := find_network and find_network(library):
                 found += f", {network}"
     except Exception as error:
         log.debug("MPI does not reveal its network: %r", error)
@@ -34,20 +35,23 @@ def describe_mpi() -> str:
 
 
 def fast_adapters() -> list[str]:
-    """The names of this machine's adapters for InfiniBand, RoCE, EFA, Omni-Path and Slingshot."""
+    """Returns the names of this machine's adapters for InfiniBand, RoCE, EFA, Omni-Path and Slingshot."""
     with suppress(OSError):
         return sorted(device.name for kind in ("infiniband", "cxi") for device in (_DEVICES / kind).glob("*"))
     return []
 
 
 def lacks_rdma(description: str) -> bool:
-    """Whether what describe_mpi() has said shows that MPI reaches other hosts by sockets only."""
+    """Whether a result of describe_mpi() shows that MPI reaches other hosts by sockets only."""
     slow = r"(tcp|sockets|udp|sm|smcuda|vader)(;\w+)?"
     return bool(re.search(rf"( without RDMA| over {slow}(, {slow})*)$", description))
 
 
-def _of_open_mpi(library: Library) -> str:
-    """Open MPI closes the components that it has not selected, which removes their control variables."""
+def _open_mpi_network(library: Library) -> str:
+    """Returns the network that Open MPI has selected.
+
+    Open MPI closes the components that it has not selected, which removes their control variables.
+    """
     variables = " ".join(_control_variables(library))
 
     def components(framework: str, *ignored: str) -> str:
@@ -64,7 +68,7 @@ def _of_open_mpi(library: Library) -> str:
 
 
 def _control_variables(library: Library) -> Iterator[str]:
-    """Their names, from MPI's tool information interface."""
+    """Yields the names of MPI's control variables, from its tool information interface."""
     calls, level, count = ctypes.CDLL(library.file), ctypes.c_int(), ctypes.c_int()
     calls.MPI_Query_thread(ctypes.byref(level))  # Open MPI applies the level of MPI_T to all of MPI.
     if calls.MPI_T_init_thread(level, ctypes.byref(level)) == 0:
@@ -76,8 +80,8 @@ def _control_variables(library: Library) -> Iterator[str]:
         calls.MPI_T_finalize()
 
 
-def _of_mpich(library: Library) -> str:
-    """Of the network modules that it was built with, it takes the one that a variable names, else the first."""
+def _mpich_network(library: Library) -> str:
+    """Returns the network module that MPICH uses: the one that a variable names, or else the first that was built."""
     if library.name == INTEL_MPI:  # It names no device, and by default starts its only module only between hosts.
         on_one_host = os.environ.get("MPI_LOCALNRANKS", "") == os.environ.get("PMI_SIZE")
         fabrics = os.environ.get("I_MPI_FABRICS") or ("shm" if on_one_host else "ofi")
@@ -96,7 +100,10 @@ def _of_mpich(library: Library) -> str:
 
 
 def _with_detail(layer: str, provider: str = "") -> str:
-    """UCX and libfabric cannot be asked what they chose, but a setting may leave no choice, and RDMA needs a device."""
+    """Returns the layer's name with its provider or its open RDMA devices.
+
+    UCX and libfabric cannot be asked what they chose, but a setting may leave no choice, and RDMA needs a device.
+    """
     if layer not in ("ucx", "ofi"):
         return layer
     provider = provider or os.environ.get("FI_PROVIDER", "")
@@ -107,7 +114,7 @@ def _with_detail(layer: str, provider: str = "") -> str:
 
 
 def open_adapters() -> list[str]:
-    """The RDMA devices that this process has open."""
+    """Returns the RDMA devices that this process has open."""
     names = set()
     for descriptor in Path("/proc/self/fd").iterdir():
         with suppress(OSError):  # It may have been closed meanwhile.

@@ -1,4 +1,4 @@
-"""Whether a child of an MPI launcher's task may initialize MPI in the task's place.
+"""Decides whether a child of an MPI launcher's task may initialize MPI in the task's place.
 
 A task can do so only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries in turn, so
 a fork leaves a file, by which later processes of its task know to do without MPI.
@@ -16,7 +16,10 @@ from . import ancestors, launcher
 
 
 def can_start_mpi(transport: str) -> bool:
-    """Neither the parent nor a restart may do it too. transport: the setting."""
+    """Whether this process may initialize MPI, which neither its parent nor a restart may then do as well.
+
+    transport: the value of that setting.
+    """
     env = os.environ
     if is_used_up() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
         return False
@@ -35,7 +38,7 @@ def can_start_mpi(transport: str) -> bool:
 
 
 def mark_used() -> None:
-    """For a process that is about to initialize MPI."""
+    """Leaves a marker file if this process is a fork, just before it initializes MPI."""
     if ancestors.is_fork() and (file := _marker_file()):
         file.touch()
 
@@ -46,7 +49,7 @@ def is_used_up() -> bool:
 
 
 def _marker_file() -> Path | None:
-    """It lies in a folder that the launcher removes."""
+    """Returns the path of this task's marker, in a folder that the launcher removes, or None without one."""
     folder = os.environ.get("PMIX_SERVER_TMPDIR") or os.environ.get("PYCOLL_RUN_DIR", "")
     name = f"pycoll-mpi.{os.environ.get('PMIX_NAMESPACE', '')}.{launcher.mpi_rank()}"
     return Path(folder, name) if os.access(folder, os.W_OK) else None

@@ -1,14 +1,14 @@
-"""Where an installed NCCL is."""
+"""Finds installed NCCL libraries."""
 
 import importlib.util
 from pathlib import Path
 
 
 def files() -> list[str]:
-    """Of NVIDIA's wheel, which torch and CuPy bring along; of what CuPy has installed by itself."""
+    """Returns the NCCL libraries of NVIDIA's wheel, which torch and CuPy depend on, and those that CuPy installed."""
     try:
         spec = importlib.util.find_spec("nvidia.nccl")
-    except ModuleNotFoundError:  # no wheel of NVIDIA's at all
+    except ModuleNotFoundError:  # No NVIDIA wheel is installed.
         spec = None
     places = (spec and spec.submodule_search_locations) or ()
     found = [file for place in places for file in Path(place).glob("lib/libnccl.so.2")]

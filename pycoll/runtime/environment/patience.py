@@ -1,23 +1,24 @@
-"""How long a rank may be unresponsive. docs/failure-detection.md lists and explains the defaults."""
+"""The timeouts for unresponsive ranks. docs/failure-detection.md lists and explains the defaults."""
 
 from typing import NamedTuple
 
 from .settings import Settings
 
-_SUSPICION = {"tcp": 0.25, "mpi": 4.0}  # seconds after which silence is reported
-_LEAST, _MOST = 60.0, 1800.0  # seconds that a job which ends at a loss waits, whatever its timeout is
-_CONTINUING = 2.5  # seconds that a majority waits before it goes on
+_SUSPICION_SECONDS = {"tcp": 0.25, "mpi": 4.0}  # seconds after which silence is reported
+# A job that ends at a loss waits for its timeout, clamped to these seconds.
+_SHORTEST_TIMEOUT, _LONGEST_TIMEOUT = 60.0, 1800.0
+_SURVIVOR_TIMEOUT = 2.5  # seconds that a majority waits before it goes on
 
 
 class Limits(NamedTuple):
-    """Of a link: seconds until a rank's silence is reported, and until the rank is lost."""
+    """A link's timeouts: the seconds until a rank's silence is reported, and until the rank counts as lost."""
 
     suspicion: float
     patience: float
 
 
 class Patience(NamedTuple):
-    """Of a group whose survivors go on: seconds that a rank may be stopped on this node, or silent on another.
+    """The timeouts of a group that survives losses: seconds for a stopped local rank, and for a silent remote one.
 
     needs_quorum: ranks that are too few to go on wait for the others until their timeout.
     """
@@ -28,19 +29,25 @@ class Patience(NamedTuple):
 
 
 def limits_of(settings: Settings, transport: str) -> Limits:
-    if (given := _given(settings, transport)) is not None:
+    if (given := _user_timeout(settings, transport)) is not None:
         return Limits(given, given)
-    return Limits(_SUSPICION[transport], min(max(settings.timeout, settings.later_timeout, _LEAST), _MOST))
+    return Limits(
+        _SUSPICION_SECONDS[transport],
+        min(max(settings.timeout, settings.later_timeout, _SHORTEST_TIMEOUT), _LONGEST_TIMEOUT),
+    )
 
 
 def patience_of(settings: Settings, transport: str) -> Patience:
-    given = _given(settings, transport)
-    silent = max(_CONTINUING, _SUSPICION.get(transport, 0)) if given is None else given
-    return Patience(settings.heartbeat or _CONTINUING, silent, given is None)
+    given = _user_timeout(settings, transport)
+    silent = max(_SURVIVOR_TIMEOUT, _SUSPICION_SECONDS.get(transport, 0)) if given is None else given
+    return Patience(settings.heartbeat or _SURVIVOR_TIMEOUT, silent, given is None)
 
 
-def _given(settings: Settings, transport: str) -> float | None:
-    """What the user has set. MPI's questions are too rare for a short time."""
+def _user_timeout(settings: Settings, transport: str) -> float | None:
+    """Returns the heartbeat timeout that the user has set, or None.
+
+    Over MPI it has a minimum, because liveness is checked too rarely there for a short one.
+    """
     if settings.heartbeat and transport == "mpi":
-        return max(settings.heartbeat, _SUSPICION["mpi"])
+        return max(settings.heartbeat, _SUSPICION_SECONDS["mpi"])
     return settings.heartbeat

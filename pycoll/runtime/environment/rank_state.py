@@ -1,5 +1,6 @@
-"""What `pycoll run` knows of a rank beside its exit code: a rank may end with 0 and leave others waiting for it.
+"""The files through which ranks report their state to `pycoll run`.
 
+An exit code is not enough, since a rank may exit with 0 and leave others waiting for it.
 Each rank writes down how far it is, in a file of the folder that `pycoll run` has named. Other launchers name none.
 """
 
@@ -15,7 +16,7 @@ Report = tuple[Any, ...]
 
 
 class State(Enum):
-    """Of a rank that has come as far as pycoll.init(), or torch's init_process_group()."""
+    """The state of a rank that has reached pycoll.init(), or torch's init_process_group()."""
 
     BEGINNING = "waits for all ranks in init"
     JOINING = "waits to be let in"
@@ -24,28 +25,28 @@ class State(Enum):
 
 
 def note(state: State) -> None:
-    """Of this rank."""
+    """Records this rank's state and process id."""
     _write("state", state.value)
     _write(f"process.{os.getpid()}", "")
 
 
 def processes_of(folder: Path) -> set[int]:
-    """The ids of the processes that have noted a state."""
+    """Returns the ids of the processes that have noted a state."""
     return {int(file.name.split(".")[1]) for file in folder.glob("process.*")}
 
 
 def publish(join_address: str) -> None:
-    """Where others may ask this rank to join."""
+    """Records the address at which this rank accepts requests to join."""
     _write("join", join_address)
 
 
 def note_member(number: int | None) -> None:
-    """What the job calls this rank since it has joined; the launcher may count otherwise. None: it is about to join."""
+    """Records this rank's member number, which may differ from the launcher's rank. None means it is about to join."""
     _write("member", "" if number is None else str(number))
 
 
 def note_change(own: int, lost: Iterable[int], joined: Iterable[int]) -> None:
-    """These members have left or joined the job. own: this rank's number among them.
+    """Records that these members have left or joined the job. own: this rank's member number.
 
     A group that numbers its ranks in another way than the launcher knows is not the job.
     """
@@ -57,11 +58,14 @@ def note_change(own: int, lost: Iterable[int], joined: Iterable[int]) -> None:
 
 
 def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> Iterator[Report]:
-    """What these ranks say of themselves, and all of membership changes. first: those that were not started later."""
+    """Yields the state of each of these ranks, and then all membership changes.
+
+    first: the ranks that were started with the job.
+    """
     words = {state.value: state.name.lower() for state in State}
     for rank in ranks:
         file = folder / f"member.{rank}"
-        number = _state(file) if file.exists() or rank not in first else str(rank)
+        number = _read_or_empty(file) if file.exists() or rank not in first else str(rank)
         word = words.get(said(folder, rank))
         if not number or word == "joining":
             yield "joining", rank
@@ -73,56 +77,59 @@ def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> It
 
 
 def member_of(folder: Path, rank: int) -> int:
-    """The member number of the launcher's rank."""
-    return int(_state(folder / f"member.{rank}") or rank)
+    """Returns the member number of the launcher's rank."""
+    return int(_read_or_empty(folder / f"member.{rank}") or rank)
 
 
 def note_error(sentence: str) -> None:
-    """The exception that ends this rank."""
+    """Records the exception that ends this rank."""
     _write("error", sentence)
 
 
 def error_of(folder: Path, rank: int) -> str:
-    """What note_error() was given; "" if nothing."""
-    return _state(folder / f"error.{rank}")
+    """Returns the error that a rank has recorded, or ""."""
+    return _read_or_empty(folder / f"error.{rank}")
 
 
 def own_file(kind: str) -> Path | None:
-    """This rank's file of that kind; None unless `pycoll run` has started it."""
+    """Returns this rank's file of that kind, or None unless `pycoll run` has started the rank."""
     folder, rank = os.environ.get("PYCOLL_RUN_DIR"), os.environ.get("PYCOLL_RUN_RANK")
     return Path(folder, f"{kind}.{rank}") if folder and rank else None
 
 
 def _write(kind: str, text: str) -> None:
     if file := own_file(kind):
-        with suppress(OSError):  # the folder is on another machine
+        with suppress(OSError):  # The folder may be on another machine.
             if file.parent.lstat().st_uid == os.geteuid():  # There, another user may have made one of that name.
                 file.write_text(text, errors="replace")
 
 
 def join_addresses(folder: Path, ended: Collection[int]) -> list[str]:
-    """Of all ranks that have one, but those that have ended."""
+    """Returns the join addresses of all ranks that have published one and have not ended."""
     found = {int(file.suffix[1:]): file.read_text() for file in sorted(folder.glob("join.*"))}
     return [address for rank, address in found.items() if address and rank not in ended]
 
 
 def said(folder: Path, rank: int) -> str:
-    """How far a rank is, by its own word; "" if it has not come to pycoll.init()."""
-    return _state(_file(folder, rank))
+    """Returns the state that a rank has recorded, or "" if it has not reached pycoll.init()."""
+    return _read_or_empty(_state_file(folder, rank))
 
 
 def ended_early(folder: Path, rank: int, ended: Collection[int]) -> str:
-    """What others wait for in vain from a rank that ended with exit code 0; "" if nothing. ended: all that have."""
-    others = {_state(file) for file in folder.glob("state.*") if int(file.suffix[1:]) not in ended}
-    state = _state(_file(folder, rank))
+    """Returns an error text if a rank exited with code 0 while others wait for it in init(), and else "".
+
+    ended: all ranks that have exited.
+    """
+    others = {_read_or_empty(file) for file in folder.glob("state.*") if int(file.suffix[1:]) not in ended}
+    state = _read_or_empty(_state_file(folder, rank))
     if not state and State.BEGINNING.value in others:
         return "ended with exit code 0 before pycoll.init(), where others wait for it"
     return ""
 
 
-def _file(folder: Path, rank: int) -> Path:
+def _state_file(folder: Path, rank: int) -> Path:
     return folder / f"state.{rank}"
 
 
-def _state(file: Path) -> str:
+def _read_or_empty(file: Path) -> str:
     return file.read_text() if file.exists() else ""

@@ -1,4 +1,4 @@
-"""Settings from the environment: all names that there are, and what Python reads of them, once when a world is made."""
+"""The names of all settings in the environment, and the parsing that Python does once when a world is made."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from .job import Job
     from .ports import PortSettings
 
-#: What users may set. docs/settings.md says what each means; a test compares.
+#: The variables that users may set. A test compares them with docs/settings.md, which explains each.
 NAMES = (
     "PYCOLL_ADDRESS",
     "PYCOLL_ALGO",
@@ -88,7 +88,7 @@ IMPOSED_CODECS = (
     *("none", "auto", "int8", "int4", "elias", "elias:1", "elias:2", "elias:3", "bf16", "fp16", "fp8"),
     *("lowrank:0.0625", "lowrank:0.125", "lowrank:0.25", "lowrank:0.5", "lowrank:1"),
 )
-#: What the command `pycoll` tells the processes that it starts.
+#: The variables that the command `pycoll` sets for the processes that it starts.
 FROM_COMMAND = (
     "PYCOLL_DOCTOR_GPU",
     "PYCOLL_RUN_BREAKDOWN",
@@ -113,23 +113,24 @@ _LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to
 
 @dataclass(frozen=True)
 class Settings:
-    """transport "auto", "shm", "mpi" or "tcp"; algo a name or None; rules: the measured table.
+    """The settings of a communicator.
 
-    timeout: seconds that an operation may take. heartbeat: seconds that a rank may give no sign of life; None: as
-    patience.py has it. interface: names of the network interfaces for TCP, with commas; "": any.
-    interfaces: that data take at the same time.
-    spreads: data take those of `interface` at the same time, as far as all ranks have them. key: of the job.
+    transport: "auto", "shm", "mpi" or "tcp". algo: a name or None. rules: the tuning table.
+    timeout: seconds that an operation may take. heartbeat: seconds that a rank may give no sign of life; None: the
+    default of patience.py. interface: names of the network interfaces for TCP, with commas; "": any.
+    interfaces: those across which data are striped.
+    spreads: data are striped across those of `interface`, as far as all ranks have them. key: the job's key.
     join: addresses of members of a job under way, one of whom lets this process in.
-    weight: this rank's votes on which side of a partition goes on. job: where ranks come that are started again.
-    join_port: at which others have known this rank before it rejoined. ports: of its shared port, if it has one.
-    job_id: that the user gave. directed: `join` is of a job that the rendezvous address has led to.
-    expects_losses: ranks go on when one is lost, so they have less patience with one that is silent or stopped.
+    weight: this rank's votes on which side of a partition goes on. job: the rendezvous of restarted ranks.
+    join_port: the port of this rank's join server before it rejoined. ports: the settings of its shared port, if any.
+    job_id: the id that the user gave. directed: `join` comes from a redirect at the rendezvous address.
+    expects_losses: ranks go on when one is lost, so the timeouts for a silent or stopped rank are shorter.
     later_timeout: what replaces `timeout` once the group is made, if anything does.
     tentative: the group may be given up unused, so a new link does not linger.
     lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
-    cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: a
-    sentence that says what was wrong with all this, or "": make_group() raises it on all ranks. warning: one that
-    it logs on rank 0, or "". invariant: sums follow one tree. site, sites, site_speedup: see sites.py.
+    cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: the
+    error in these settings, or "", which make_group() raises on all ranks. warning: a message that it logs on
+    rank 0, or "". invariant: sums follow one tree. site, sites, site_speedup: see sites.py.
     message_buffer: bytes that a rank holds of messages that have no receive yet. speed: of the link, if pinned.
     avoids_mpi: an MPI has started the ranks, but the user has not chosen it to carry data between machines.
     """
@@ -150,7 +151,7 @@ class Settings:
     expects_losses: bool = False
     later_timeout: float = 0
     mpi_zero_copy: bool = False
-    codec_threads: int = 0  # 0: by the cores
+    codec_threads: int = 0  # 0 chooses the number from the rank's cores
     tentative: bool = False
     job: Job | None = None
     join_port: int = 0
@@ -173,21 +174,21 @@ class Settings:
     def from_environment(
         timeout: float | None = None, transport: str | None = None, interface: tuple[str, ...] = ()
     ) -> Settings:
-        """Arguments win over PYCOLL_TIMEOUT, PYCOLL_TRANSPORT, PYCOLL_ALGO; these over what is shipped.
+        """Reads the settings. Arguments override PYCOLL_TIMEOUT and PYCOLL_TRANSPORT, and variables override defaults.
 
         interface: Gloo's list, which counts where the environment names none.
         """
-        key = job_key()  # What is wrong with a secure job's key cannot be told to the others, and is raised.
+        key = job_key()  # An error in a secure job's key cannot be sent to the other ranks, so it is raised here.
         if key.guard:
             secure_gloo()
         try:
             return Settings._read(timeout, transport, key, interface)
-        except InvalidArgument as wrong:
-            # Without the key, the id and the ports, the others would not hear why.
+        except InvalidArgument as error:
+            # The other ranks can only be told of the error if the key, the id and the ports are kept.
             key = key if key.guard else clear_key(joins=False)
-            refused = Settings(refusal=str(wrong), key=key, job_id=variables.text("PYCOLL_JOB_ID"))
+            refused = Settings(refusal=str(error), key=key, job_id=variables.text("PYCOLL_JOB_ID"))
             with suppress(InvalidArgument):
-                return replace(refused, ports=_ports(""))
+                return replace(refused, ports=_read_ports(""))
             return refused
 
     @staticmethod
@@ -205,19 +206,19 @@ class Settings:
             interface = ",".join(default_interface)
         join = variables.items("PYCOLL_JOIN")
         for name in ("PYCOLL_CUDA_DIRECT", "PYCOLL_MIGRATE"):
-            variables.flag(name)  # The core reads it later, when it could refuse no word.
-        variables.flag("PYCOLL_REPLACE_GLOO")  # Nor could `import torch`.
-        rules, warning = _measured()
-        transport = transport_named(transport) if transport else _transport()
+            variables.flag(name)  # The core reads it later, when it can no longer reject an invalid value.
+        variables.flag("PYCOLL_REPLACE_GLOO")  # `import torch` reads this one, and cannot reject it either.
+        rules, warning = _read_tuning_table()
+        transport = transport_named(transport) if transport else _read_transport()
         if key.guard and transport == "mpi":
             raise InvalidArgument(
                 "init: transport is mpi, which carries data in plaintext; wanted auto or tcp in a secure job"
             )
         return Settings(
             timeout=seconds,
-            heartbeat=_silence("PYCOLL_HEARTBEAT"),
+            heartbeat=_read_silence_timeout("PYCOLL_HEARTBEAT"),
             transport=transport,
-            algo=_algo(),
+            algo=_read_algo(),
             rules=rules,
             warning=warning,
             codec_threads=variables.count("PYCOLL_CODEC_THREADS", 0),
@@ -230,8 +231,8 @@ class Settings:
             spreads=spreads,
             join=join,
             weight=variables.count("PYCOLL_WEIGHT", 1),
-            trace=_trace(interface or ",".join(interfaces), key),
-            ports=_ports(interface or ",".join(interfaces)),
+            trace=_read_trace_settings(interface or ",".join(interfaces), key),
+            ports=_read_ports(interface or ",".join(interfaces)),
             job_id=variables.text("PYCOLL_JOB_ID"),
             invariant=bool(variables.flag("PYCOLL_INVARIANT")),
             round_once=bool(variables.flag("PYCOLL_ROUND_ONCE")),
@@ -245,43 +246,43 @@ class Settings:
 
 
 def set_up_logging() -> None:
-    """Raises InvalidArgument."""
+    """Applies PYCOLL_LOG and PYCOLL_LOG_FORMAT. Raises InvalidArgument."""
     if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
         log.setLevel(level.upper())
     set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
 
 
 def refusal_of(name: str) -> str:
-    """The sentence for a setting of REMOVED, or "" if that is unset or switched off."""
+    """Returns the error message for a setting in REMOVED, or "" if that is unset or switched off."""
     if variables.text(name).lower() in ("", "0", "false", "off", "no", "none"):
         return ""
     return f"{name} is set, but pycoll has removed this setting; {REMOVED[name]}"
 
 
 def transport_named(given: str) -> str:
-    """One of "auto", "shm", "mpi" and "tcp"."""
+    """Validates a transport's name, and returns "auto", "shm", "mpi" or "tcp"."""
     return check_name("init", "transport", given.strip().lower() if isinstance(given, str) else given, _TRANSPORTS)
 
 
-def _silence(name: str) -> float | None:
+def _read_silence_timeout(name: str) -> float | None:
     return min(variables.seconds(name, 0), _LONGEST_SILENCE) if variables.text(name) else None
 
 
-def _transport() -> str:
+def _read_transport() -> str:
     try:
         return transport_named(variables.text("PYCOLL_TRANSPORT") or "auto")
-    except InvalidArgument as wrong:
-        raise InvalidArgument(f"{wrong} in PYCOLL_TRANSPORT") from None
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error} in PYCOLL_TRANSPORT") from None
 
 
-def _algo() -> str | None:
+def _read_algo() -> str | None:
     given = variables.text("PYCOLL_ALGO")
     if given and given.lower() not in algorithm_names():
         raise InvalidArgument(f'algo is "{given}", wanted one of {", ".join(algorithm_names())} in PYCOLL_ALGO')
     return given.lower() or None
 
 
-def _ports(interface: str) -> PortSettings | None:
+def _read_ports(interface: str) -> PortSettings | None:
     ports, address = variables.text("PYCOLL_PORT"), variables.text("PYCOLL_ADDRESS")
     if not ports and not address:
         return None
@@ -290,11 +291,11 @@ def _ports(interface: str) -> PortSettings | None:
     return parse_ports(ports, address, interface)
 
 
-def _trace(interface: str, key: Key) -> TraceSettings:
+def _read_trace_settings(interface: str, key: Key) -> TraceSettings:
     timeline = variables.path("PYCOLL_TIMELINE")
     if timeline and timeline.exists() and not timeline.is_file():
         raise InvalidArgument(f"init: PYCOLL_TIMELINE is {timeline}, wanted a regular file such as out.json.gz")
-    events = 65000 if timeline else TraceSettings.events  # it is emptied twenty times a second
+    events = 65000 if timeline else TraceSettings.events  # A timeline drains the ring twenty times a second.
     scheme, _, metrics = variables.text("PYCOLL_METRICS").rpartition("://")
     if scheme.lower() not in (("", "http", "https") if key.guard else ("", "http")):
         raise InvalidArgument(
@@ -307,13 +308,13 @@ def _trace(interface: str, key: Key) -> TraceSettings:
     return TraceSettings(
         variables.count("PYCOLL_EVENTS", events),
         timeline,
-        _metrics(metrics),
+        _parse_metrics_address(metrics),
         variables.path("PYCOLL_FLIGHT_DIR"),
         flight_prefix(),
         variables.path("PYCOLL_RUN_DIR"),
         bool(variables.flag("PYCOLL_RUN_BREAKDOWN")),
         interface,
-        _ports(interface),
+        _read_ports(interface),
         key if key.guard and scheme.lower() != "http" else None,
         monitors,
     )
@@ -323,7 +324,7 @@ def flight_prefix() -> str:
     return (variables.text("PYCOLL_FLIGHT_PREFIX") or TraceSettings.flight_prefix).removesuffix(":")
 
 
-def _metrics(given: str) -> tuple[str, int] | None:
+def _parse_metrics_address(given: str) -> tuple[str, int] | None:
     if not given:
         return None
     host, _, port = given.rpartition(":")
@@ -334,11 +335,11 @@ def _metrics(given: str) -> tuple[str, int] | None:
     return host.strip("[]"), int(port)
 
 
-def _measured() -> tuple[list[Rule], str]:
-    """The table, and a warning if the one that was asked for is not there."""
+def _read_tuning_table() -> tuple[list[Rule], str]:
+    """Returns the tuning table, and a warning if the file that PYCOLL_TUNED names is missing."""
     try:
         path = tuned_path()
-    except RuntimeError:  # a user without a home folder has not tuned
+    except RuntimeError:  # A user without a home folder has no table.
         return [], ""
     # Not an error: a job may name the file that `pycoll tune` is yet to write. /dev/null asks for no table.
     if variables.text("PYCOLL_TUNED") and str(path) != os.devnull and not os.path.isfile(path):  # noqa: PTH113
@@ -347,7 +348,7 @@ def _measured() -> tuple[list[Rule], str]:
 
 
 def tuned_path() -> Path:
-    """Where `pycoll tune` writes this machine's table; PYCOLL_TUNED names another file."""
+    """Returns the path of this machine's tuning table, which `pycoll tune` writes and PYCOLL_TUNED overrides."""
     if named := variables.file_name("PYCOLL_TUNED"):
         return Path(named)
     if folder := os.environ.get("XDG_CONFIG_HOME"):
@@ -356,33 +357,33 @@ def tuned_path() -> Path:
 
 
 def lossless_mode() -> str | None:
-    """Raises InvalidArgument."""
+    """Returns PYCOLL_LOSSLESS as "on", "off" or "auto", or None if it is unset. Raises InvalidArgument."""
     return variables.flag_or_auto("PYCOLL_LOSSLESS")
 
 
 def replaces_jax() -> bool:
-    """Raises InvalidArgument."""
+    """Whether PYCOLL_REPLACE_JAX is on. Raises InvalidArgument."""
     return bool(variables.flag("PYCOLL_REPLACE_JAX"))
 
 
 def imposed_codec() -> str | None:
-    """The codec that PYCOLL_CODEC names. Raises InvalidArgument."""
+    """Returns the codec that PYCOLL_CODEC names, or None. Raises InvalidArgument."""
     codec = variables.choice("PYCOLL_CODEC", IMPOSED_CODECS, {"0": "none", "off": "none"})
     return None if codec == "none" else codec
 
 
 def on_divergence() -> str:
-    """What diverged replicas cause: "raise" or "off". Raises InvalidArgument."""
+    """Returns the reaction to diverged replicas: "raise" or "off". Raises InvalidArgument."""
     return variables.choice("PYCOLL_REPLICA_CHECK", ("raise", "off"), {"0": "off", "1": "raise"}) or "raise"
 
 
 def named_mpi_library() -> str:
-    """The file that PYCOLL_LIBMPI names, or ""."""
+    """Returns the file that PYCOLL_LIBMPI names, or ""."""
     return variables.file_name("PYCOLL_LIBMPI")
 
 
 def warn_of_unknown(operation: str = "init") -> None:
-    """One warning for all PYCOLL_* in the environment that nothing reads; PYCOLL_TEST_* are the tests' own."""
+    """Warns once of all PYCOLL_* variables that nothing reads, except the tests' PYCOLL_TEST_*."""
     known = {*NAMES, *FROM_COMMAND}
     unknown = sorted(
         name

@@ -19,7 +19,7 @@ _FEW_HOSTS = 16  # pattern::kFewRanks
 
 
 def listed_sites(text: str) -> Listed:
-    """The host names, addresses or ranks of each site. Raises InvalidArgument."""
+    """Parses PYCOLL_SITES into the host names, addresses or ranks of each site. Raises InvalidArgument."""
     if not text:
         return ()
     hosts = text.lower().partition(_SPEEDUP)[0]
@@ -31,7 +31,10 @@ def listed_sites(text: str) -> Listed:
 
 
 def listed_speedup(text: str) -> int:
-    """How many times as fast the links inside the sites are; 0 if PYCOLL_SITES does not say. Raises InvalidArgument."""
+    """Returns how many times faster links are inside sites, or 0 if PYCOLL_SITES does not say.
+
+    Raises InvalidArgument.
+    """
     _, is_given, factor = text.lower().partition(_SPEEDUP)
     if is_given and not re.fullmatch(r"[1-9][0-9]{0,8}", factor):
         raise InvalidArgument(f'PYCOLL_SITES is "{text}", wanted a whole factor at its end, as in a,b/c,d{_SPEEDUP}4')
@@ -39,7 +42,7 @@ def listed_speedup(text: str) -> int:
 
 
 def _entries(site: str) -> tuple[str, ...]:
-    """What is no host list stays as it is written, so that the warning can quote it."""
+    """Returns one site's hosts or ranks. Text that is not a host list is kept as written, for the warning to quote."""
     from .hostlist import parse_hosts  # Most jobs list no sites, and start sooner without it.
 
     if not re.search(r"(^|,)\s*\d+[\s:]+\d+\s*(,|$)", site):  # The parser would take a second rank for slots.
@@ -49,7 +52,7 @@ def _entries(site: str) -> tuple[str, ...]:
 
 
 def own_entries(listed: Listed, *ranks: int) -> list[str]:
-    """The entries that mean this host or these ranks, with the one that counts first."""
+    """Returns the entries that match this host or these ranks, in order of precedence."""
     if not listed:
         return []
     host, entries = socket.gethostname().lower(), set(chain(*listed))
@@ -59,7 +62,7 @@ def own_entries(listed: Listed, *ranks: int) -> list[str]:
 
 
 def own_site(name: str, listed: Listed, rank: int) -> str:
-    """Empty if nothing names it. Hosts that a list lacks are in one further site."""
+    """Returns the name of this rank's site, or "" if no setting names it. Unlisted hosts form one further site."""
     if name or not listed:
         return name
     own = own_entries(listed, rank)
@@ -67,7 +70,7 @@ def own_site(name: str, listed: Listed, rank: int) -> str:
 
 
 def warn_of_unmatched(listed: Listed, matched: set[str]) -> None:
-    """matched: the entries that mean a host or a rank of the job."""
+    """Warns of unused and repeated entries in PYCOLL_SITES. matched: those that match a host or a rank of the job."""
     counts = Counter(entry for site in listed for entry in dict.fromkeys(site))
     if unused := [entry for entry in counts if entry not in matched]:
         log.warning(
@@ -86,7 +89,7 @@ def warn_of_case(names: frozenset[str]) -> None:
 
 
 def warn_of_unnamed(hosts: Sequence[str], names: Sequence[str]) -> None:
-    """For a job of several sites that ranks have joined. Warns if only some ranks have named theirs."""
+    """Warns if only some ranks have named their site, after ranks have joined a job of several sites."""
     if any(names) and not all(names):
         log.warning(
             'grow: %s names no site while %s is in "%s", so the job has several sites, and sends dense sums inside '
@@ -100,7 +103,7 @@ def _quoted(names: list[str]) -> str:
 
 
 def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int], speedup: float = math.inf) -> str:
-    """The variable that names these sites: by hosts, or by ranks if a host name occurs in several.
+    """Returns the PYCOLL_SITES setting for these sites: by hosts, or by ranks if a host name occurs in several.
 
     It has the speedup, unless one or two slow hosts are all that lies outside one site: no codec then depends on it.
     """

@@ -1,4 +1,4 @@
-"""What the environment asks to be shown; environment/settings.py reads it."""
+"""The settings for tracing, metrics and flight records, which environment/settings.py reads."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class TraceSettings:
-    """events: that a communicator's ring keeps. timeline: written at the job's end. metrics: host and first port for
-    Prometheus. flight_dir: None: in the user's cache. run_dir: of the `pycoll run` that has started the rank.
-    breakdown: it wants to know where the time went. interface, ports: as the transports have them.
-    metrics_key: whose guard protects the metrics, unless they are public. monitors: the process gets an observer."""
+    """The settings of a process's tracing and monitoring.
+
+    events: the capacity of a communicator's event ring. timeline: the file written at the job's end. metrics: the host
+    and first port for Prometheus. flight_dir: None means the user's cache. run_dir: the folder of the `pycoll run` that
+    started the rank. breakdown: that command wants a breakdown of the time. interface, ports: the same as for the
+    transports. metrics_key: the key whose guard protects the metrics, unless they are public. monitors: the process
+    gets an observer.
+    """
 
     events: int = 4000
     timeline: Path | None = None

@@ -1,4 +1,4 @@
-"""The table that `pycoll tune` measured: which algorithm is the fastest from how many bytes on."""
+"""The table that `pycoll tune` measured, which names the fastest algorithm for each range of message sizes."""
 
 import json
 from collections.abc import Sequence
@@ -16,36 +16,36 @@ from ...errors import InvalidArgument
 VERSION = 1
 _ADVICE = "delete it or tune again"
 
-#: (collective, transport, ranks, from how many bytes, algorithm, of arrays on CUDA devices)
+#: (collective, transport, ranks, least bytes, algorithm, whether it is for CUDA arrays)
 Rule = tuple[str, str, int, int, str, bool]
 
 
 def rules_over(transport: str, rules: list[Rule]) -> list[tuple[str, bool, int, int, str, bool]]:
-    """Those measured over a transport, as the core takes them: whether ranks share memory in place of its name."""
+    """Returns a transport's rules in the core's form, with a flag for shared memory instead of the transport's name."""
     return [(kind, over == "shm", *rest) for kind, over, *rest in rules if over == transport]  # type: ignore[misc]
 
 
 def algorithm_names() -> tuple[str, ...]:
-    """All that algo= takes."""
+    """Returns all names that algo= accepts."""
     return tuple(_core.ALGOS)
 
 
 def load_rules(path: Path) -> list[Rule]:
-    """The measured table in a file, or an empty list if there is none."""
+    """Returns the measured table in a file, or an empty list if there is none."""
     try:
         if not path.is_file():
             return []
-    except OSError:  # in a folder that this user may not enter
+    except OSError:  # The file is in a folder that this user may not enter.
         return []
     try:
         table, is_intact = read_checked_json("init", path)
-    except InvalidArgument as wrong:
-        raise InvalidArgument(f"{wrong}; {_ADVICE}") from None
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error}; {_ADVICE}") from None
     check_table_version("init", path, table)
     try:
         rules = rules_of(table, is_intact)
-    except ValueError as wrong:
-        raise damaged("init", path, f"{wrong}; {_ADVICE}") from None
+    except ValueError as error:
+        raise damaged("init", path, f"{error}; {_ADVICE}") from None
     log.info("algorithms chosen by %s, %d entries", path, len(rules))
     return rules
 
@@ -58,52 +58,52 @@ def check_table_version(operation: str, path: Path, table: Any) -> None:
 
 
 def rules_of(table: Any, is_intact: bool) -> list[Rule]:
-    """One for each entry of what read_checked_json() gave. Raises ValueError with the cause."""
+    """Returns a rule for each entry of a table from read_checked_json(). Raises ValueError with the cause."""
     if not isinstance(table, dict) or not isinstance(table.get("entries"), list):
         raise ValueError('it has no list of "entries", as a table of `pycoll tune` has')
     if table.get("version", VERSION) != VERSION:
-        raise ValueError(f"its version is {_shown(table['version'])}, wanted {VERSION}")
+        raise ValueError(f"its version is {_short_json(table['version'])}, wanted {VERSION}")
     rules = []
     for number, entry in enumerate(table["entries"], 1):
         try:
-            rules.append(_rule(entry))
-        except ValueError as wrong:
-            raise ValueError(f"in entry {number}, {wrong}") from None
+            rules.append(_parse_rule(entry))
+        except ValueError as error:
+            raise ValueError(f"in entry {number}, {error}") from None
     if not is_intact:
         raise ValueError('its checksum does not match (after editing it by hand, remove its entry "crc32")')
     return rules
 
 
-def _rule(entry: Any) -> Rule:
+def _parse_rule(entry: Any) -> Rule:
     if not isinstance(entry, dict):
-        raise ValueError(f"{_shown(entry)} stands where an object was wanted")
+        raise ValueError(f"{_short_json(entry)} stands where an object was wanted")
     return (
-        _name(entry, "collective", _core.KINDS[1:]),
-        _name(entry, "transport", ("shm", "mpi", "tcp", "alone")),
-        _whole(entry, "ranks", 1, 2**31 - 1),
-        _whole(entry, "bytes", 0, 2**64 - 1),
-        _name(entry, "algo", algorithm_names()),
-        entry.get("device") is not None and _name(entry, "device", ("cpu", "cuda")) == "cuda",
+        _choice_field(entry, "collective", _core.KINDS[1:]),
+        _choice_field(entry, "transport", ("shm", "mpi", "tcp", "alone")),
+        _integer_field(entry, "ranks", 1, 2**31 - 1),
+        _integer_field(entry, "bytes", 0, 2**64 - 1),
+        _choice_field(entry, "algo", algorithm_names()),
+        entry.get("device") is not None and _choice_field(entry, "device", ("cpu", "cuda")) == "cuda",
     )
 
 
-def _name(entry: dict[str, Any], key: str, names: Sequence[str]) -> str:
+def _choice_field(entry: dict[str, Any], key: str, names: Sequence[str]) -> str:
     given = entry.get(key)
     if isinstance(given, str) and (name := given.strip().lower()) in names:
         return name
-    raise _wrong(entry, key, f"one of {', '.join(names)}")
+    raise _field_error(entry, key, f"one of {', '.join(names)}")
 
 
-def _whole(entry: dict[str, Any], key: str, least: int, most: int) -> int:
+def _integer_field(entry: dict[str, Any], key: str, least: int, most: int) -> int:
     with suppress(ValueError):
         if least <= (number := parse_bytes(str(entry.get(key)))) <= most:
             return number
-    raise _wrong(entry, key, f"a whole number from {least} to {most}")
+    raise _field_error(entry, key, f"a whole number from {least} to {most}")
 
 
-def _wrong(entry: dict[str, Any], key: str, wanted: str) -> ValueError:
-    return ValueError(f'"{key}" is {_shown(entry[key]) if key in entry else "missing"}, wanted {wanted}')
+def _field_error(entry: dict[str, Any], key: str, wanted: str) -> ValueError:
+    return ValueError(f'"{key}" is {_short_json(entry[key]) if key in entry else "missing"}, wanted {wanted}')
 
 
-def _shown(value: Any) -> str:
+def _short_json(value: Any) -> str:
     return json.dumps(value)[:60]

@@ -14,7 +14,7 @@ from ...base.quantities import parse_bytes, parse_count, parse_seconds
 from ...errors import InvalidArgument
 
 _FLAGS = dict.fromkeys(("1", "true", "on", "yes"), True) | dict.fromkeys(("0", "false", "off", "no"), False)
-_MOST = 10**6
+_LARGEST_COUNT = 10**6
 
 
 def text(name: str) -> str:
@@ -22,12 +22,12 @@ def text(name: str) -> str:
 
 
 def items(name: str) -> tuple[str, ...]:
-    """Of a list with commas."""
+    """Returns the non-empty items of a comma-separated variable."""
     return tuple(filter(None, map(str.strip, text(name).split(","))))
 
 
 def choice(name: str, names: Iterable[str], synonyms: Mapping[str, str] | None = None) -> str | None:
-    """One of `names`, which are in lower case."""
+    """Returns the variable's value, which must be one of the lower-case `names`, or None if it is unset."""
     given = text(name).lower()
     return check_name("init", name, (synonyms or {}).get(given, given), names) if given else None
 
@@ -49,13 +49,13 @@ def count(name: str, default: int) -> int:
     if not given:
         return default
     with suppress(ValueError):
-        if 0 < (number := parse_count(given)) <= _MOST:
+        if 0 < (number := parse_count(given)) <= _LARGEST_COUNT:
             return number
-    raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to {_MOST}")
+    raise InvalidArgument(f"init: {name} is {given!r}, wanted a whole number from 1 to {_LARGEST_COUNT}")
 
 
 def size(name: str, default: int) -> int:
-    """In bytes, from 1 MiB to 1 TiB."""
+    """Returns the variable as a number of bytes, from 1 MiB to 1 TiB."""
     with suppress(ValueError):
         if 1 << 20 <= (number := parse_bytes(text(name)) if text(name) else default) <= 1 << 40:
             return number
@@ -67,7 +67,10 @@ def seconds(name: str, default: float) -> float:
 
 
 def checked_seconds(what: str, given: Any) -> float:
-    """A number above 0, which may be infinite, or a duration as text; also for the argument in a variable's place."""
+    """Returns seconds from a number above 0, which may be infinite, or from a duration as text.
+
+    It also checks arguments that override a variable.
+    """
     try:
         number = parse_seconds(given) if isinstance(given, str) else float(given)
     except TypeError, ValueError:
@@ -80,11 +83,11 @@ def checked_seconds(what: str, given: Any) -> float:
 
 
 def file_name(name: str) -> str:
-    """With ~ expanded, which service managers, containers and quotes leave as it is."""
+    """Returns the variable as a file name with ~ expanded, which service managers, containers and quotes do not do."""
     exact = os.environ.get(name, "")
     return os.path.expanduser(exact if os.path.lexists(exact) else exact.strip())  # noqa: PTH111 (never raises)
 
 
 def path(name: str) -> Path | None:
     given = file_name(name)
-    return Path(given).absolute() if given else None  # the program may change its directory
+    return Path(given).absolute() if given else None  # The program may change its directory.

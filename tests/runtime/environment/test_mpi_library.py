@@ -47,7 +47,8 @@ def output_of(code: str) -> str:
 @pytest.mark.parametrize("mode", ["RTLD_LOCAL", "RTLD_GLOBAL"])
 def test_a_loaded_library_is_found_under_any_name(mode, tmp_path):
     file = mock(tmp_path / "the site's.so", CRAY)
-    code = f"ctypes.CDLL({file!r}, os.{mode}); found = mpi_library._find(['MPICH']); print(found.file, describe_mpi())"
+    code = f"ctypes.CDLL({file!r}, os.{mode}); found = mpi_library._find_library(['MPICH']); "
+    code += "print(found.file, describe_mpi())"
     assert output_of(code) == f"{file} Cray MPICH 8.1.25"
 
 
@@ -57,14 +58,14 @@ def test_a_library_beside_mpirun_may_have_another_name(name, tmp_path):
     shutil.copy(file, tmp_path / "lib/libmpi_abi.so.1")
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/mpirun").touch(0o755)
-    code = f"sys.prefix = {str(tmp_path)!r}; found = mpi_library._find(['MPICH']); print(found.file, found)"
+    code = f"sys.prefix = {str(tmp_path)!r}; found = mpi_library._find_library(['MPICH']); print(found.file, found)"
     assert output_of(code) == f"{file} MVAPICH 4.1"
 
 
 @pytest.mark.parametrize(("symbol", "abi"), [("MPIR_Dup_fn", "MPICH"), ("ompi_mpi_comm_world", "Open MPI"), ("x", "")])
 def test_a_library_that_names_no_ancestor_is_judged_by_its_symbols(symbol, abi, tmp_path):
     file = mock(tmp_path / "libmpi.so", "The site's MPI 1.2", more=f"int {symbol};")
-    assert output_of(f"print(mpi_library._probe({file!r}).vendor)") == abi
+    assert output_of(f"print(mpi_library._identify({file!r}).vendor)") == abi
 
 
 def test_the_doctor_accepts_the_launcher_of_an_old_ancestor():
