@@ -1,1 +1,1 @@
-"""What the Python code of ranks says to each other beside arrays. It knows communicators by what they do."""
+"""Messages other than arrays between the ranks' Python code. Communicators are used only through a protocol."""

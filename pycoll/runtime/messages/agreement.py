@@ -1,6 +1,6 @@
-"""Ranks agree on what they were asked for: a wrong argument on one of them is raised on all, and so is a difference.
+"""Checks that ranks have equal arguments: an invalid argument on one of them is raised on all, and so is a difference.
 
-One allreduce of 32 bytes tells whether all is well; only where it is not do texts travel.
+One allreduce of 32 bytes tells whether the ranks agree. Texts are exchanged only if they do not.
 """
 
 import hashlib
@@ -30,11 +30,11 @@ def agreement(comm: Communicator, subject: str, timeout: float | None = None) ->
 
     Args:
         comm: the ranks that must agree.
-        subject: opens the sentences; compared as well.
+        subject: the prefix of error messages, which is compared as well.
         timeout: seconds to wait for the other ranks; default: the communicator's.
 
     Yields:
-        A dictionary for what must be alike: its name in a sentence, and a text or anything that `fingerprint` takes.
+        A dictionary for the values that must be equal, by their names in errors: texts or what `fingerprint` takes.
 
     Raises:
         InvalidArgument or MismatchError: the block raised it on some rank; one sentence on all ranks.
@@ -42,45 +42,45 @@ def agreement(comm: Communicator, subject: str, timeout: float | None = None) ->
         Error: the block raised something else on another rank. Where it did, that is raised as it is.
     """
     facts: dict[str, object] = {}
-    mine, refusal = _Statement(subject), None
+    own, refusal = _Statement(subject), None
     try:
         yield facts
         if comm.size > 1:
-            mine = _Statement(subject, [(what, _text(fact)) for what, fact in facts.items()])
+            own = _Statement(subject, [(what, _text(fact)) for what, fact in facts.items()])
     except Exception as error:
-        mine, refusal = _Statement(subject, [], _kind(error), describe(error)), error
+        own, refusal = _Statement(subject, [], _shared_error_class(error), describe(error)), error
     if comm.size == 1:
         if refusal:
             raise refusal
         return
-    if _all_equal(comm, mine, timeout) and not refusal:
+    if _all_equal(comm, own, timeout) and not refusal:
         return
-    every = comm.allgather_object(mine)
-    if any(statement.refusal is not None for statement in every):
-        _refuse(comm, every, refusal)
-    raise MismatchError(_difference(comm, every))
+    statements = comm.allgather_object(own)
+    if any(statement.refusal is not None for statement in statements):
+        _raise_first_error(comm, statements, refusal)
+    raise MismatchError(_describe_difference(comm, statements))
 
 
 class _Statement(NamedTuple):
-    """What a rank tells the others where not all is well."""
+    """A rank's facts or its error, which it sends to the others when they do not agree."""
 
     subject: str
     facts: Sequence[tuple[str, str]] = ()
-    kind: type[Error] | None = None  # of the refusal, where all ranks can raise it
+    kind: type[Error] | None = None  # the error's class, if all ranks can raise it
     refusal: str | None = None
 
 
-def _all_equal(comm: Communicator, mine: _Statement, timeout: float | None) -> bool:
-    """Whether all ranks state the same. None stands for a refusal, so that others see a difference."""
-    extremes = extremes_of(mine if mine.refusal is None else None)
+def _all_equal(comm: Communicator, own: _Statement, timeout: float | None) -> bool:
+    """Whether all ranks have the same statement. An error is hashed as None, so that the others see a difference."""
+    extremes = extremes_of(own if own.refusal is None else None)
     comm.allreduce(extremes, "max", timeout=timeout)
     return all_equal(extremes)
 
 
 def extremes_of(statement: object) -> np.ndarray:
-    """32 bytes for an allreduce of "max", after which all_equal() says whether all ranks had the same statement."""
+    """Returns a 32-byte hash for a "max" allreduce, after which all_equal() tells whether all ranks had the same."""
     words = np.frombuffer(hashlib.sha256(repr(statement).encode()).digest()[:16], np.int64)
-    # Words are the same everywhere if the largest is the smallest, and ~ turns the order round.
+    # A word is equal on all ranks if its maximum is its minimum, and ~ reverses the order.
     return np.concatenate([words, ~words])
 
 
@@ -88,27 +88,27 @@ def all_equal(extremes: np.ndarray) -> bool:
     return bool((extremes[:2] == ~extremes[2:]).all())
 
 
-def _refuse(comm: Communicator, every: Sequence[_Statement], refusal: Exception | None) -> None:
-    """Raises the refusal of the lowest rank that has one which all ranks can raise, or else of the lowest."""
-    if refusal and not _kind(refusal):
+def _raise_first_error(comm: Communicator, statements: Sequence[_Statement], refusal: Exception | None) -> None:
+    """Raises the error of the lowest rank whose class all ranks can raise, or else of the lowest that failed."""
+    if refusal and not _shared_error_class(refusal):
         raise refusal
-    refused = [rank for rank, statement in enumerate(every) if statement.refusal is not None]
-    rank = min(refused, key=lambda rank: (every[rank].kind is None, rank))
-    subject, _, kind, sentence = every[rank]
+    refused = [rank for rank, statement in enumerate(statements) if statement.refusal is not None]
+    rank = min(refused, key=lambda rank: (statements[rank].kind is None, rank))
+    subject, _, kind, message = statements[rank]
     if kind is None:
-        raise Error(f"{subject}: rank {comm.world_rank(rank)} failed: {sentence}")
-    if len(refused) < len(every):
-        sentence = with_rank(comm, str(sentence), rank)
+        raise Error(f"{subject}: rank {comm.world_rank(rank)} failed: {message}")
+    if len(refused) < len(statements):
+        message = with_rank(comm, str(message), rank)
     if isinstance(refusal, kind):
-        refusal.args = (sentence,)
+        refusal.args = (message,)
         raise refusal
-    raise kind(sentence) from refusal
+    raise kind(message) from refusal
 
 
-def _difference(comm: Communicator, every: Sequence[_Statement]) -> str:
-    odd = next(rank for rank, statement in enumerate(every) if statement != every[0])
-    first, other = every[0], every[odd]
-    zero, rank = (f"rank {comm.world_rank(each)}" for each in (0, odd))
+def _describe_difference(comm: Communicator, statements: Sequence[_Statement]) -> str:
+    differing = next(rank for rank, statement in enumerate(statements) if statement != statements[0])
+    first, other = statements[0], statements[differing]
+    zero, rank = (f"rank {comm.world_rank(each)}" for each in (0, differing))
     if other.subject != first.subject:
         return f"{rank} called {other.subject}, but {zero} {first.subject}"
     for (what, here), (name, there) in zip(first.facts, other.facts, strict=False):
@@ -122,18 +122,18 @@ def _difference(comm: Communicator, every: Sequence[_Statement]) -> str:
     return f"{first.subject}: {what}, {value} on {has}, does not exist on {lacks}"
 
 
-def _kind(error: BaseException) -> type[Error] | None:
-    """The class that all ranks raise for it; None: it is only this rank's."""
+def _shared_error_class(error: BaseException) -> type[Error] | None:
+    """Returns the class that all ranks raise for an error, or None if only this rank raises it."""
     return next((kind for kind in (InvalidArgument, MismatchError) if isinstance(error, kind)), None)
 
 
-def with_rank(comm: Communicator, sentence: str, rank: int) -> str:
-    """The sentence for other ranks: it names the rank that it is about."""
-    return sentence if re.search(r"\brank \d", sentence) else f"{sentence} (on rank {comm.world_rank(rank)})"
+def with_rank(comm: Communicator, message: str, rank: int) -> str:
+    """Returns an error message that names the rank, unless it names one already."""
+    return message if re.search(r"\brank \d", message) else f"{message} (on rank {comm.world_rank(rank)})"
 
 
 def describe(error: BaseException) -> str:
-    """What an exception says, for other ranks, whatever its class does when it is asked."""
+    """Returns an exception's text for other ranks, even if its __str__ raises."""
     try:
         return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
     except Exception as another:
@@ -141,7 +141,7 @@ def describe(error: BaseException) -> str:
 
 
 def headline(error: BaseException) -> str:
-    """ "KeyError: 'x'": its class, and the first line of what it says."""
+    """Returns an exception's class and the first line of its text, as in "KeyError: 'x'"."""
     name = type(error).__name__
     return f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": ")
 

@@ -1,10 +1,10 @@
-"""What this package needs of a communicator. comm/ has the class, and imports this package."""
+"""The communicator interface that this package needs. comm/ has the class, and imports this package."""
 
 from typing import Any, Protocol
 
 
 class Communicator(Protocol):
-    """The private name here is the only one that this package may use."""
+    """The communicator as this package sees it, including the only private name that it may use."""
 
     timeout: float
 

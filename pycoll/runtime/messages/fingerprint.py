@@ -1,4 +1,4 @@
-"""What something is made of, as a short text that ranks can compare."""
+"""Summarizes a Python object as a short text that ranks can compare."""
 
 import hashlib
 import math
@@ -7,12 +7,15 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-_MANY = 16  # numbers of an array from which on a hash stands for them
+_HASH_THRESHOLD = 16  # Arrays with at least this many elements are shown as a hash.
 
 
 def fingerprint(thing: Any) -> str:
-    """What something is made of, as a text that is alike on ranks that have the like: types by their names, objects by
-    their fields, arrays and tensors by their bits, functions by their names, and no addresses."""
+    """Returns a text that is equal on ranks that have equal values.
+
+    Types and functions appear by their names, objects by their fields, and arrays and tensors by their bits. Memory
+    addresses are left out.
+    """
     return _fingerprint(thing, ())
 
 
@@ -29,7 +32,7 @@ def _fingerprint(thing: Any, outer: tuple[int, ...]) -> str:
     if hasattr(thing, "__qualname__"):
         return str(thing.__qualname__)
     if hasattr(thing, "tolist"):
-        return _of_numbers(thing)
+        return _array_fingerprint(thing)
     if getattr(thing, "__dict__", None) or type(thing).__repr__ is object.__repr__:
         fields = ", ".join(
             f"{name}={_fingerprint(value, outer)}" for name, value in getattr(thing, "__dict__", {}).items()
@@ -38,11 +41,11 @@ def _fingerprint(thing: Any, outer: tuple[int, ...]) -> str:
     return re.sub(r" at 0x[0-9a-fA-F]+", "", repr(thing))
 
 
-def _of_numbers(array: Any) -> str:
-    """Of an array or a tensor."""
+def _array_fingerprint(array: Any) -> str:
+    """Returns the fingerprint of an array or a tensor."""
     if not array.shape:
         return str(array.tolist())
-    numbers = str(array.tolist()) if math.prod(array.shape) < _MANY or array.dtype == object else _hash(array)
+    numbers = str(array.tolist()) if math.prod(array.shape) < _HASH_THRESHOLD or array.dtype == object else _hash(array)
     return f"{str(array.dtype).removeprefix('torch.')}{list(array.shape)} {numbers}"
 
 

@@ -24,7 +24,7 @@ class ObjectCollectives(_core.Communicator):
         packed = _Packed(self, "broadcast_object", lambda: dumps(thing)) if self.rank == root else None
         size = np.array([packed.size if packed else 0], np.int64)
         self.broadcast(size, root, timeout=timeout)
-        _raise_refusal(self, [int(size[0])], root, packed, timeout)
+        _raise_pickling_error(self, [int(size[0])], root, packed, timeout)
         message = packed.message if packed else np.empty(int(size[0]), np.uint8)
         self.broadcast(message, root, timeout=timeout)
         return thing if packed else loads(message)
@@ -32,7 +32,7 @@ class ObjectCollectives(_core.Communicator):
     def allgather_object(self: Communicator, thing: Any, *, timeout: float | None = None) -> list[Any]:
         """Returns every rank's object, in rank order, on every rank. Collective."""
         packed = _Packed(self, "allgather_object", lambda: dumps(thing))
-        counts = _sizes(self, packed, timeout)
+        counts = _gather_sizes(self, packed, timeout)
         return _unpacked(self.allgather(packed.message, counts=counts, timeout=timeout), counts)
 
     def gather_object(
@@ -40,7 +40,7 @@ class ObjectCollectives(_core.Communicator):
     ) -> list[Any] | None:
         """Returns every rank's object, in rank order, on rank `root`; None on the others. Collective."""
         packed = _Packed(self, "gather_object", lambda: dumps(thing))
-        counts = _sizes(self, packed, timeout)
+        counts = _gather_sizes(self, packed, timeout)
         everything = self.gather(packed.message, root=root, counts=counts, timeout=timeout)
         return _unpacked(everything, counts) if self.rank == root else None
 
@@ -64,34 +64,34 @@ class ObjectCollectives(_core.Communicator):
         if packed:
             sizes[:] = packed.size if packed.error else [message.size for message in messages]
         self.broadcast(sizes, root, timeout=timeout)
-        _raise_refusal(self, sizes[:1].tolist(), root, packed, timeout)
-        mine = np.empty(int(sizes[self.rank]), np.uint8)
-        self.scatter(packed.message if packed else None, mine, root, counts=sizes.tolist(), timeout=timeout)
-        return loads(mine)
+        _raise_pickling_error(self, sizes[:1].tolist(), root, packed, timeout)
+        received = np.empty(int(sizes[self.rank]), np.uint8)
+        self.scatter(packed.message if packed else None, received, root, counts=sizes.tolist(), timeout=timeout)
+        return loads(received)
 
 
-def _sizes(comm: Communicator, packed: _Packed, timeout: float | None) -> list[int]:
-    """Bytes of every rank's message. Raises on all ranks what one could not pack."""
+def _gather_sizes(comm: Communicator, packed: _Packed, timeout: float | None) -> list[int]:
+    """Gathers the size of every rank's message. Raises on all ranks if one could not pickle its object."""
     sizes = comm.allgather(np.array([packed.size], np.int64), timeout=timeout).tolist()
-    _raise_refusal(comm, sizes, 0, packed, timeout)
+    _raise_pickling_error(comm, sizes, 0, packed, timeout)
     return sizes
 
 
-def _raise_refusal(
+def _raise_pickling_error(
     comm: Communicator, sizes: list[int], first: int, packed: _Packed | None, timeout: float | None
 ) -> None:
-    """Raises on all ranks if a size is below 0: then it is of a sentence. first: the rank of the first size."""
+    """Raises on all ranks if a size is negative, which marks an error message. first: the rank of the first size."""
     refused = next((i for i, size in enumerate(sizes) if size < 0), None)
     if refused is None:
         return
     root = first + refused
-    sentence = packed.message if packed and comm.rank == root else np.empty(-sizes[refused], np.uint8)
-    comm.broadcast(sentence, root, timeout=timeout)
-    raise (packed and packed.error) or InvalidArgument(sentence.tobytes().decode())
+    text = packed.message if packed and comm.rank == root else np.empty(-sizes[refused], np.uint8)
+    comm.broadcast(text, root, timeout=timeout)
+    raise (packed and packed.error) or InvalidArgument(text.tobytes().decode())
 
 
 class _Packed:
-    """A message, or the sentence that says why there is none; then `size` is below 0."""
+    """A pickled object, or else the message of the error that pickling raised, with a negative `size`."""
 
     def __init__(self, comm: Communicator, operation: str, pack: Callable[[], np.ndarray]) -> None:
         self.error: Exception | None = None
@@ -101,8 +101,8 @@ class _Packed:
         except Exception as error:
             self.error = error
             why = f"{operation}: rank {comm.world_rank(comm.rank)} failed: {type(error).__name__}: {error}"
-            sentence = str(error) if isinstance(error, InvalidArgument) else why
-            self.message = np.frombuffer(sentence.encode(), np.uint8).copy()
+            text = str(error) if isinstance(error, InvalidArgument) else why
+            self.message = np.frombuffer(text.encode(), np.uint8).copy()
             self.size = -self.message.size
 
 

@@ -1,4 +1,4 @@
-"""Python objects as one array of bytes: pickled, but for the memory of arrays and tensors in them, copied as it is."""
+"""Serializes Python objects into one byte array: a pickle, followed by the raw memory of their arrays and tensors."""
 
 import io
 import pickle
@@ -9,11 +9,11 @@ import numpy as np
 
 from .unpickling import unpickle
 
-_ALIGNED = 64  # bytes: where an array in a message begins, and a multiple of which messages are long
+_ALIGNMENT = 64  # Array offsets and message lengths are multiples of this many bytes.
 
 
 def dumps(content: Any) -> np.ndarray:
-    """The object as uint8[bytes]; later changes of it do not matter. Raises what pickle raises for it.
+    """Returns a copy of the object as a uint8 array. Raises what pickle raises for it.
 
     The message is a table (int64: the number of arrays, the bytes of the pickle, whether the pickle has tensors, the
     bytes of each array), the pickle, and the arrays.
@@ -29,9 +29,10 @@ def dumps(content: Any) -> np.ndarray:
 
 
 def loads(message: np.ndarray) -> Any:
-    """The object that dumps() made the message of. Its arrays lie in the message, its CUDA tensors on this device.
+    """Returns the object in a message from dumps().
 
-    Raises what unpickling raises. Messages are of ranks of our own program: pickle runs what it is sent.
+    Its arrays view the message, and its CUDA tensors are on the current device.
+    Raises what unpickling raises. Messages must come from the job's own ranks, since a pickle can run any code.
     """
     count = int(message[:8].view(np.int64)[0])
     table = message[: 8 * (3 + count)].view(np.int64)
@@ -43,7 +44,7 @@ def loads(message: np.ndarray) -> Any:
 
 
 def _layout(table: np.ndarray) -> tuple[list[int], int]:
-    """Where each array of a message begins, and where the message ends."""
+    """Returns the offset of each array in a message, and the message's length."""
     end, begins = _aligned(table.nbytes + int(table[1])), []
     for nbytes in table[3:].tolist():
         begins.append(end)
@@ -52,11 +53,11 @@ def _layout(table: np.ndarray) -> tuple[list[int], int]:
 
 
 def _aligned(offset: int) -> int:
-    return -(-offset // _ALIGNED) * _ALIGNED
+    return -(-offset // _ALIGNMENT) * _ALIGNMENT
 
 
 def _pickled(content: Any) -> tuple[bytes, bool, list[np.ndarray]]:
-    """The object's pickle, whether torch has pickled tensors into it, and the memory of the object's arrays."""
+    """Returns the object's pickle, whether torch has pickled tensors into it, and the memory of the object's arrays."""
     buffers: list[pickle.PickleBuffer] = []
     if "torch" in sys.modules:
         stream = io.BytesIO()
@@ -69,7 +70,7 @@ def _pickled(content: Any) -> tuple[bytes, bool, list[np.ndarray]]:
 
 
 class _Pickler(pickle.Pickler):
-    """One that keeps the memory of torch's tensors apart as well, where they are dense and on the CPU."""
+    """A pickler that also keeps the memory of dense CPU tensors out of band."""
 
     has_tensors = False
 

@@ -23,7 +23,7 @@ class DeviceUnpickler(pickle.Unpickler):
 
 
 def unpickle(pickled: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
-    """Like pickle.loads, with CUDA tensors on the current device."""
+    """Unpickles like pickle.loads, with CUDA tensors on the current device."""
     return DeviceUnpickler(io.BytesIO(pickled), buffers=buffers).load()
 
 
@@ -45,7 +45,7 @@ def _load_storage(saved: bytes) -> Any:
 
 
 def _rebuild_wrapper(rebuild: Callable[..., Any], *arguments: Any) -> Any:
-    """A wrapper such as DTensor has no storage, and records its device separately from the tensors inside it."""
+    """Rebuilds a wrapper such as DTensor on the local device. It has no storage, and records its device itself."""
     import torch
 
     return rebuild(*(torch.device(_local(str(each))) if isinstance(each, torch.device) else each for each in arguments))

@@ -1,4 +1,4 @@
-"""Ranks that each do work of their own for as long as it takes: a watchdog notices when one of them fails."""
+"""A watchdog that notices when a rank fails while all ranks do local work of unbounded length."""
 
 import threading
 from collections.abc import Callable
@@ -11,30 +11,30 @@ from ...errors import Error
 from .agreement import describe
 from .communicator import Communicator
 
-_PERIOD = 0.05  # seconds between two looks at the others
+_PERIOD = 0.05  # seconds between two checks of the other ranks
 
 
 class Watchdog:
-    """Lets work end on all ranks, or on none.
+    """Makes local work succeed on all ranks, or fail on all.
 
     A thread of each rank meets those of the others every 50 ms, on a communicator of their own. So a rank may work for
     hours without a deadline passing; only one whose thread does not come for comm's timeout counts as failed.
 
     Args:
         comm: the ranks; the watchdog alone uses it, and closes it.
-        subject: opens the messages, "mapreduce" for example.
+        subject: the prefix of error messages, "mapreduce" for example.
         repeat: ``repeat(work, undo, regroup)`` repeats a collective among the survivors of a loss. With it, their work
             comes to its end all the same, and then run() raises the loss.
     """
 
     def __init__(self, comm: Communicator, subject: str, repeat: Callable[..., object] | None = None) -> None:
         self._comm, self._subject, self._repeat = comm, subject, repeat
-        self._loss: Exception | None = None  # of ranks, in the work under way
+        self._loss: Exception | None = None  # a loss of ranks during the current work
         #: Why this rank's work is to end, or None.
         self.error: BaseException | None = None
 
     def close(self) -> None:
-        """Collective, but for failed ranks."""
+        """Closes the watchdog's communicator. Collective over the ranks that have not failed."""
         self._comm.close()
 
     def check(self) -> None:
@@ -50,11 +50,11 @@ class Watchdog:
         report: Callable[[int], None] | None = None,
         stop: Callable[[], None] | None = None,
     ) -> T:
-        """``work()`` of this rank, once it has ended on all. Collective.
+        """Runs ``work()`` on this rank, and returns its result once all ranks have finished. Collective.
 
         what: the work's name in messages. done: how far this rank is. report: called in a thread with the sum of `done`
         over ranks, every 50 ms and at the end. stop: called in a thread once another rank has failed, for work that
-        cannot look.
+        cannot call check().
 
         Raises: what this rank's work or report raised; Error that names the rank, if another's did; PeerFailed or
         Timeout.
@@ -69,7 +69,7 @@ class Watchdog:
             self._comm.allreduce(state)
 
         def meet() -> None:
-            ends = 0  # once all have ended they meet again: a report may have failed until then
+            ends = 0  # After all have ended, they meet once more, since a report may have failed meanwhile.
             try:
                 while ends < 2:
                     ended.wait(_PERIOD)
@@ -114,9 +114,9 @@ class Watchdog:
         return self._comm is not before
 
     def _raise_first(self, what: str, failure: list[BaseException]) -> None:
-        """Raises on all ranks what the lowest one that has failed did."""
-        mine = describe(failure[0]) if failure else None
-        for rank, text in enumerate(self._comm.allgather_object(mine)):
+        """Raises on all ranks the error of the lowest rank that has failed."""
+        own_error = describe(failure[0]) if failure else None
+        for rank, text in enumerate(self._comm.allgather_object(own_error)):
             if text is not None:
                 name = self._comm.world_rank(rank)
                 raise Error(f"{self._subject}: rank {name} failed in {what}: {text}")
