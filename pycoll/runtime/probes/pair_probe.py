@@ -12,15 +12,18 @@ import numpy as np
 
 from .tournament import Pair
 
-_PINGS = 10  # The median of so many counts.
+_PINGS = 10  # The latency is the median of this many pings.
 _TRANSFERS = 3  # So many of one length must be slow before the link is blamed, and not a busy processor.
 _FIRST_BYTES, _MOST_BYTES = 16 << 10, 32 << 20
 _PAST_BURST = 256 << 10  # Fewer bytes may pass a rate limiter at the speed of the wire.
-_END, _TAKE, _GIVE = range(3)  # The lower rank of a pair asks the other one for these.
+_STOP, _RECEIVE, _SEND = range(3)  # The lower rank of a pair sends these commands to the other one.
 
 
 class Link(NamedTuple):
-    """Two ranks a < b. latency: seconds, one way. there, back: bytes a second from a to b, and from b to a."""
+    """The measured link between ranks a < b.
+
+    latency: seconds, one way. there, back: bytes a second from a to b, and from b to a.
+    """
 
     a: int
     b: int
@@ -29,13 +32,13 @@ class Link(NamedTuple):
     back: float
 
     def best(self, other: Link) -> Link:
-        """Of two measurements of the same link."""
+        """Returns the best values of two measurements of the same link."""
         latency = min(self.latency, other.latency)
         return Link(self.a, self.b, latency, max(self.there, other.there), max(self.back, other.back))
 
 
 class Effort(NamedTuple):
-    """seconds: of a probe, about; slow and long links take more.
+    """The time budget of a probe. seconds: its approximate duration; slow and long links take more.
 
     limit: the seconds within which a direction's transfers should end. If TCP's window is still growing by then, the
     rate is too low. enough: the bytes a second above which the caller needs no precision. farthest: over a longer round
@@ -53,58 +56,62 @@ def probe(comm: Any, pairs: Iterable[Pair], effort: Effort) -> list[Link]:
     links = []
     for a, b in pairs:
         if comm.rank == a:
-            links.append(_lead(_End(comm, b), effort))
+            links.append(_measure_link(_LinkEnd(comm, b), effort))
         elif comm.rank == b:
-            _End(comm, a).follow()
+            _LinkEnd(comm, a).follow()
     return links
 
 
-class _End:
-    """One end of a link. It sends random bytes, which lossless compression cannot shorten."""
+class _LinkEnd:
+    """One end of a link that is being timed. It sends random bytes, which lossless compression cannot shorten."""
 
     def __init__(self, comm: Any, peer: int) -> None:
         self.comm, self.peer = comm, peer
         self._random = np.frombuffer(bytearray(os.urandom(64 << 10)), np.uint8)
 
-    def _bytes(self, count: int) -> np.ndarray:
+    def _random_bytes(self, count: int) -> np.ndarray:
         if count > self._random.size:
             self._random = np.resize(self._random, count)
         return self._random[:count]
 
-    def ask(self, what: int, count: int) -> float:
-        """Returns the seconds until the other end has taken or given so many bytes."""
-        x, begin = self._bytes(count), time.perf_counter()
-        self.comm.send(np.array([what, count]), self.peer)
-        if what == _TAKE:
+    def ask(self, command: int, count: int) -> float:
+        """Returns the seconds until the other end has received or sent `count` bytes."""
+        x, begin = self._random_bytes(count), time.perf_counter()
+        self.comm.send(np.array([command, count]), self.peer)
+        if command == _RECEIVE:
             self.comm.send(x, self.peer)
-        self.comm.recv(x if what == _GIVE else x[:1], self.peer)
+        self.comm.recv(x if command == _SEND else x[:1], self.peer)
         return time.perf_counter() - begin
 
     def follow(self) -> None:
-        asked = np.zeros(2, np.int64)
-        while self.comm.recv(asked, self.peer)[0] != _END:
-            what, x = asked[0], self._bytes(int(asked[1]))
-            if what == _TAKE:
+        request = np.zeros(2, np.int64)
+        while self.comm.recv(request, self.peer)[0] != _STOP:
+            command, x = request[0], self._random_bytes(int(request[1]))
+            if command == _RECEIVE:
                 self.comm.recv(x, self.peer)
-            self.comm.send(x if what == _GIVE else x[:1], self.peer)
+            self.comm.send(x if command == _SEND else x[:1], self.peer)
 
 
-def _lead(end: _End, effort: Effort) -> Link:
-    first = end.ask(_GIVE, 1)  # It may have to connect, or to wait for the other rank.
-    trips = [end.ask(_GIVE, 1)]
+def _measure_link(end: _LinkEnd, effort: Effort) -> Link:
+    first = end.ask(_SEND, 1)  # It may have to connect, or to wait for the other rank.
+    trips = [end.ask(_SEND, 1)]
     while len(trips) < 5 * _PINGS and len(trips) * min(trips) < effort.seconds / 5:
-        trips.append(end.ask(_GIVE, 1))
+        trips.append(end.ask(_SEND, 1))
     latency = min(first, *(statistics.median(trips[i : i + _PINGS]) for i in range(0, len(trips), _PINGS))) / 2
     trip = min(first, *trips)
     there, back = (
-        _rate(partial(end.ask, way), trip, effort) if trip <= effort.farthest else 0 for way in (_TAKE, _GIVE)
+        _measure_rate(partial(end.ask, direction), trip, effort) if trip <= effort.farthest else 0
+        for direction in (_RECEIVE, _SEND)
     )
-    end.comm.send(np.array([_END, 0]), end.peer)
+    end.comm.send(np.array([_STOP, 0]), end.peer)
     return Link(end.comm.rank, end.peer, latency, there, back)
 
 
-def _rate(transfer: Callable[[int], float], trip: float, effort: Effort) -> float:
-    """Bytes a second, beyond the round trip. Transfers grow until the rate, and not the delay, sets their time."""
+def _measure_rate(transfer: Callable[[int], float], trip: float, effort: Effort) -> float:
+    """Returns the bytes a second, not counting the round trip.
+
+    Transfers grow until the rate, and not the delay, sets their time.
+    """
     count, wanted, spent = _FIRST_BYTES, effort.seconds / 15 + trip, 0.0
     times: list[float] = []
     while True:

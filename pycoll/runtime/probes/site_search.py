@@ -16,33 +16,36 @@ from .pair_probe import Link
 from .tournament import Pair, tournament
 
 FAR = 0.016  # A shorter round trip, in seconds, divides no regions.
-_TOO_FAR = 0.05  # Beyond this round trip, TCP needs seconds to reach a link's rate.
-_UNTIMED = 100e6 / 8  # Such a link is assumed to carry so many bytes a second.
-_FAST = 1.5e9 / 8  # Above this rate a transfer depends more on the processors than on the link.
-_CLEAR = 3  # A link stands out if it is so many times as slow, or as long, as the best one.
-FAST_ENOUGH = _CLEAR * _FAST  # A higher rate would change no site.
-_SURVEY = 8  # So many rounds look for fast pairs.
+_LONGEST_TIMED_TRIP = 0.05  # Beyond this round trip, TCP needs seconds to reach a link's rate.
+_ASSUMED_RATE = 100e6 / 8  # Such a link is assumed to carry so many bytes a second.
+_FAST_RATE = 1.5e9 / 8  # Above this rate a transfer depends more on the processors than on the link.
+_GAP_FACTOR = 3  # A link stands out if it is so many times as slow, or as long, as the best one.
+FAST_ENOUGH = _GAP_FACTOR * _FAST_RATE  # A higher rate would change no site.
+_SURVEY_ROUNDS = 8  # The survey for fast pairs takes this many rounds.
 _REPEATS = 3  # So many bad measurements keep hosts apart.
-_REACH = 32  # Groups of hosts are compared with so many of their successors.
+_COMPARED_GROUPS = 32  # Groups of hosts are compared with so many of their successors.
 
 
 class Network(Protocol):
-    """Its methods are collective, and give all ranks the same result."""
+    """The measurements that the search needs. Its methods are collective, and give all ranks the same result."""
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
         """Times all pairs at once, in seconds."""
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        """Each host times its pairs in this order."""
+        """Times the links of these pairs, each host taking its pairs in this order."""
 
     def is_late(self) -> bool: ...
 
     def busy_hosts(self) -> set[int]:
-        """Those that waited for a processor so often that all their links may have seemed slow."""
+        """Returns the hosts that waited for a processor so often that all their links may have seemed slow."""
 
 
 class Found(NamedTuple):
-    """site_of: numbers the sites in the order of their first hosts. doubt: why the search gave up, if it did."""
+    """The result of a search for sites.
+
+    site_of: numbers the sites in the order of their first hosts. doubt: why the search gave up, if it did.
+    """
 
     site_of: list[int]
     speedup: float = math.inf
@@ -50,7 +53,10 @@ class Found(NamedTuple):
 
 
 def find_sites(hosts: int, network: Network) -> Found:
-    """Takes O(log hosts) rounds, and two calls of the network for a few hosts that only distance divides."""
+    """Groups hosts into sites.
+
+    It takes O(log hosts) rounds, and two calls of the network for a few hosts that only distance divides.
+    """
     return _Search(hosts, network).run()
 
 
@@ -60,126 +66,143 @@ class _Search:
         self._trips: dict[Pair, float] = {}
         self._links: dict[Pair, Link] = {}
         self._tries: list[Pair] = []
-        self._undisturbed = Counter[Pair]()
+        self._quiet_tries = Counter[Pair]()
 
     def run(self) -> Found:
         self._ping()
         regions, nearest = self._regions(), min(self._trips.values())
-        if nearest > _TOO_FAR and not any(regions):
+        if nearest > _LONGEST_TIMED_TRIP and not any(regions):
             return Found(regions)
-        self._survey(regions, _SURVEY if nearest < FAR else 2)
+        self._survey(regions, _SURVEY_ROUNDS if nearest < FAR else 2)
         for _ in range(12 + 2 * self._hosts.bit_length()):
             regions = self._regions()
             sites = self._sites(regions)
-            if sites == regions or nearest > _TOO_FAR:
-                return self._found(regions)
+            if sites == regions or nearest > _LONGEST_TIMED_TRIP:
+                return self._result(regions)
             if self._network.is_late():
                 break
-            if pairs := _in_rounds(_unsettled(sites, regions, self._tries, 2), 2):
-                self._time(pairs)
-            elif pairs := self._ways_out(sites, regions):
-                self._undisturbed.update(pairs)
-                self._time(pairs)
+            if pairs := _in_rounds(_unsettled_pairs(sites, regions, self._tries, 2), 2):
+                self._measure(pairs)
+            elif pairs := self._outgoing_pairs(sites, regions):
+                self._quiet_tries.update(pairs)
+                self._measure(pairs)
             elif self._is_confirmed(sites, regions):
-                return self._found(sites)
+                return self._result(sites)
             else:
                 break
-        return self._found(self._regions(), "the rates of the links did not settle in time")
+        return self._result(self._regions(), "the rates of the links did not settle in time")
 
     def _ping(self) -> None:
-        """Neighbours in rank order often share a site. The other pairs are drawn, so that no order hides a site."""
+        """Measures the round trips of a sample of pairs.
+
+        Neighbours in rank order often share a site. The other pairs are drawn, so that no order hides a site.
+        """
         hosts, rounds = self._hosts, 2 * self._hosts.bit_length()
         drawn = list(itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds))
         pairs = list(dict.fromkeys(itertools.chain(*drawn[:4], itertools.pairwise(range(hosts)), *drawn[4:])))
         for _ in range(_REPEATS):
             self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
-            if not (pairs := _in_rounds(_unsettled(self._regions(), [0] * hosts, self._trips, 1), rounds)):
+            if not (pairs := _in_rounds(_unsettled_pairs(self._regions(), [0] * hosts, self._trips, 1), rounds)):
                 return
 
     def _survey(self, regions: list[int], rounds: int) -> None:
         near = [pair for pair in self._trips if not _crosses(pair, regions)]
         if any(regions):  # Each further step would cost the long round trips.
-            self._time(_in_rounds(near, rounds) + self._long_links(regions))
+            self._measure(_in_rounds(near, rounds) + self._long_links(regions))
             return
         for _ in range(rounds // 2):
-            self._time(_in_rounds(near, 2))
-            joined = _components(self._hosts, (pair for pair in self._links if self._rate(pair) >= _FAST))
+            self._measure(_in_rounds(near, 2))
+            joined = _components(self._hosts, (pair for pair in self._links if self._rate(pair) >= _FAST_RATE))
             near = [pair for pair in near if pair not in self._links and _crosses(pair, joined)]
             has_seen_enough = max(joined) < self._hosts - 1 and 0 < max(self._sites(regions)) < self._hosts // 2
             if not near or has_seen_enough or self._network.is_late():
                 return
 
-    def _time(self, pairs: list[Pair]) -> None:
+    def _measure(self, pairs: list[Pair]) -> None:
         self._tries += pairs
         for pair, link in zip(pairs, self._network.links(pairs), strict=True):
             self._links[pair] = link.best(self._links.get(pair, link))
             self._trips[pair] = min(self._trips.get(pair, math.inf), 2 * link.latency)
 
     def _rate(self, pair: Pair) -> float:
-        return _slower_way(self._links[pair])
+        return _slower_rate(self._links[pair])
 
     def _regions(self) -> list[int]:
-        limit = max(FAR, _CLEAR * min(self._trips.values()))
+        limit = max(FAR, _GAP_FACTOR * min(self._trips.values()))
         return _components(self._hosts, (pair for pair, trip in self._trips.items() if trip < limit))
 
-    def _inside(self, groups: list[int]) -> list[Pair]:
-        """The timed pairs that stay in a group, with the fastest last."""
+    def _pairs_inside(self, groups: list[int]) -> list[Pair]:
+        """Returns the timed pairs that stay in a group, with the fastest last."""
         return sorted((pair for pair in self._links if not _crosses(pair, groups)), key=self._rate)
 
     def _fastest(self, groups: list[int]) -> dict[int, Pair]:
-        return {groups[pair[0]]: pair for pair in self._inside(groups)}
+        return {groups[pair[0]]: pair for pair in self._pairs_inside(groups)}
 
     def _sites(self, regions: list[int]) -> list[int]:
-        limits = {region: min(self._rate(pair) / _CLEAR, _FAST) for region, pair in self._fastest(regions).items()}
-        fast = (pair for pair in self._inside(regions) if self._rate(pair) >= limits[regions[pair[0]]])
+        limits = {
+            region: min(self._rate(pair) / _GAP_FACTOR, _FAST_RATE) for region, pair in self._fastest(regions).items()
+        }
+        fast = (pair for pair in self._pairs_inside(regions) if self._rate(pair) >= limits[regions[pair[0]]])
         return _components(self._hosts, fast)
 
     def _long_links(self, regions: list[int]) -> list[Pair]:
-        """One round between regions tells their rate, and gives a host that was only held up a second chance."""
+        """Returns one round of pairs between regions.
+
+        It measures their rate, and gives a host that was only delayed a second chance.
+        """
         pairs: list[Pair] = []
         busy, seen, sizes = set[int](), set[int](), Counter(regions)
         for pair in sorted(self._trips, key=lambda pair: sum(sizes[regions[host]] for host in pair)):
             ends = {regions[host] for host in pair}
-            if len(ends) == 2 and ends - seen and busy.isdisjoint(pair) and self._trips[pair] <= _TOO_FAR:
+            if len(ends) == 2 and ends - seen and busy.isdisjoint(pair) and self._trips[pair] <= _LONGEST_TIMED_TRIP:
                 pairs.append(pair)
                 busy.update(pair)
                 seen.update(ends)
         return pairs
 
-    def _ways_out(self, sites: list[int], regions: list[int]) -> list[Pair]:
-        """Each site's fastest way out is timed again while most hosts rest, since they may share its processors."""
+    def _outgoing_pairs(self, sites: list[int], regions: list[int]) -> list[Pair]:
+        """Returns the fastest outgoing pairs of a few sites.
+
+        They are timed again while most hosts rest, since those may share their processors.
+        """
         fastest, done = dict[int, Pair](), Counter[int]()
-        for pair in self._inside(regions):
+        for pair in self._pairs_inside(regions):
             for host in pair if _crosses(pair, sites) else ():
                 fastest[sites[host]] = pair
-                done[sites[host]] += self._undisturbed[pair]
+                done[sites[host]] += self._quiet_tries[pair]
         pairs = (fastest[site] for site in sorted(fastest, key=done.__getitem__) if done[site] < _REPEATS)
         # Between regions, to agree on the next step takes longer than to repeat this one.
         return _in_rounds(pairs, 1)[: 1 + max(sites) // 4] * (_REPEATS if any(regions) else 1)
 
     def _is_confirmed(self, sites: list[int], regions: list[int]) -> bool:
-        """A region's fastest pair may only have spent a rate limiter's burst, or have run before the hosts got busy."""
-        slow = {regions[pair[0]]: self._rate(pair) for pair in self._inside(regions) if _crosses(pair, sites)}
+        """Whether each divided region's fastest pair is still clearly faster when it is timed again.
+
+        It may only have spent a rate limiter's burst, or have run before the hosts got busy.
+        """
+        slow = {regions[pair[0]]: self._rate(pair) for pair in self._pairs_inside(regions) if _crosses(pair, sites)}
         pairs = [pair for region, pair in self._fastest(regions).items() if region in slow]
         for _ in range(_REPEATS):
             again = zip(pairs, self._network.links(pairs), strict=True)
-            if not (pairs := [pair for pair, link in again if _slower_way(link) < 2.5 * slow[regions[pair[0]]]]):
+            if not (pairs := [pair for pair, link in again if _slower_rate(link) < 2.5 * slow[regions[pair[0]]]]):
                 return True
         return False
 
-    def _found(self, sites: list[int], doubt: str = "") -> Found:
+    def _result(self, sites: list[int], doubt: str = "") -> Found:
         if not any(sites):
             return Found(sites, doubt=doubt)
         busy = self._network.busy_hosts()
         if set(sites) != {site for host, site in enumerate(sites) if host not in busy}:
             return Found([0] * self._hosts, doubt="a host seemed slow while other programs kept its processor busy")
         inside = min(map(self._rate, self._fastest(sites).values()))
-        between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_UNTIMED)
+        between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_ASSUMED_RATE)
         return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), doubt)
 
 
-def _slower_way(link: Link) -> float:
-    """Collectives need both directions, so a slow uplink makes all of a host's pairs slow."""
+def _slower_rate(link: Link) -> float:
+    """Returns the rate of a link's slower direction.
+
+    Collectives need both directions, so a slow uplink makes all of a host's pairs slow.
+    """
     return min(link.there, link.back)
 
 
@@ -188,7 +211,7 @@ def _crosses(pair: Pair, groups: list[int]) -> bool:
 
 
 def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
-    """Those that fit into so many rounds of disjoint pairs, round after round."""
+    """Returns the pairs that fit into `most` rounds of disjoint pairs, in round order."""
     rounds: list[dict[int, Pair]] = [{} for _ in range(most)]
     for a, b in pairs:
         if (free := next((each for each in rounds if a not in each and b not in each), None)) is not None:
@@ -196,8 +219,8 @@ def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
     return [pair for each in rounds for pair in dict.fromkeys(each.values())]
 
 
-def _unsettled(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
-    """A pair of hosts for each two groups of one region that have had too few tries. The hosts take turns."""
+def _unsettled_pairs(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
+    """Returns a pair of hosts for each two groups of one region that have had too few tries. The hosts take turns."""
     between, load = Counter[frozenset[int]](), Counter[int]()
     for pair in tries:
         between[frozenset(groups[host] for host in pair)] += 1
@@ -210,7 +233,7 @@ def _unsettled(groups: list[int], regions: list[int], tries: Iterable[Pair], wan
     order = sorted(members, key=lambda group: (regions[members[group][0]], -len(members[group]), group))
     pairs = []
     for i, a in enumerate(order):
-        for b in order[i + 1 : i + 1 + _REACH]:
+        for b in order[i + 1 : i + 1 + _COMPARED_GROUPS]:
             if regions[members[a][0]] == regions[members[b][0]] and between[frozenset((a, b))] < wanted:
                 first, second = sorted((next(turns[a]), next(turns[b])))
                 pairs.append((first, second))

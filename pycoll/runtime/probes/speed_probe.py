@@ -10,15 +10,15 @@ from ..bootstrap.group import SLOW_NETWORK, Group
 from ..environment.link_speed import FASTEST, LinkSpeed
 from .pair_probe import Effort, Link, probe
 
-_SECONDS = 0.06
+_PROBE_SECONDS = 0.06
 _BUDGET, _TRIPS_TO_START = 0.36, 4  # The probe of a pair gets so many seconds, which include so many round trips.
-_FARTHEST = 0.045  # A longer round trip, in seconds, would leave no time for a transfer.
+_LONGEST_TRIP = 0.045  # A longer round trip, in seconds, would leave no time for a transfer.
 # In their time, the search and the probe of a pair open TCP's window to at least so many bytes.
 _SEARCH_WINDOW, _PAIR_WINDOW = 200e3, 30e3
 
 
 def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -> LinkSpeed:
-    """The speed of the site, or in a single site of the host, with the slowest way out.
+    """Returns the speed of the site, or within a single site of the host, with the slowest outgoing link.
 
     Noise only makes a pair look slow, so each one's best pair counts. round_trip: in seconds.
     """
@@ -32,16 +32,20 @@ def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -
 
 
 def probe_pair(group: Group) -> LinkSpeed:
-    """Collective, before a communicator has the group's transports. So no program sees it in events or stats()."""
+    """Times the group's pair of ranks and returns the link's speed on all ranks.
+
+    Collective. It runs before a communicator owns the transports, so it does not show in events or stats().
+    """
     roster, (first, second) = group.roster, group.pair_to_probe
     assert group.world is not None
     is_mpi = group.world.name == "mpi"
     if is_mpi and roster.link and roster.link.network not in (None, SLOW_NETWORK):
         return LinkSpeed.rounded(roster.link.rate, 0)
-    if group.round_trip > _FARTHEST:
+    if group.round_trip > _LONGEST_TRIP:
         return LinkSpeed.rounded(0, group.round_trip)
-    hosts, neighbours = _Wire(group.world, group.settings.timeout), _Wire(group.node, group.settings.timeout)
-    effort = Effort(_SECONDS, (_BUDGET - _TRIPS_TO_START * group.round_trip) / 2, FASTEST, _FARTHEST)
+    hosts = _BlockingChannel(group.world, group.settings.timeout)
+    neighbours = _BlockingChannel(group.node, group.settings.timeout)
+    effort = Effort(_PROBE_SECONDS, (_BUDGET - _TRIPS_TO_START * group.round_trip) / 2, FASTEST, _LONGEST_TRIP)
     group.world.compression.set_mode("off")  # The coder would learn from these bytes that nothing shrinks.
     found = np.zeros(2)
     for link in probe(hosts, [(first, second)], effort):
@@ -52,7 +56,7 @@ def probe_pair(group: Group) -> LinkSpeed:
     return LinkSpeed.rounded(float(found[0]), float(found[1]), _PAIR_WINDOW)
 
 
-class _Wire:
+class _BlockingChannel:
     """Blocking messages over a bare transport."""
 
     def __init__(self, transport: Any, timeout: float) -> None:
@@ -66,11 +70,11 @@ class _Wire:
         return x
 
     def broadcast(self, x: np.ndarray, ranks: Sequence[int]) -> None:
-        """From the first of these ranks, on a tree so wide that a long round trip is paid once or twice."""
+        """Broadcasts from the first of these ranks, on a tree so wide that it costs only one or two round trips."""
         if self.rank not in ranks:
             return
-        place, width = ranks.index(self.rank), max(16, math.isqrt(len(ranks)))
-        if place:
-            self.recv(x, ranks[(place - 1) // width])
-        for child in ranks[place * width + 1 : (place + 1) * width + 1]:
+        position, width = ranks.index(self.rank), max(16, math.isqrt(len(ranks)))
+        if position:
+            self.recv(x, ranks[(position - 1) // width])
+        for child in ranks[position * width + 1 : (position + 1) * width + 1]:
             self.send(x, child)

@@ -6,10 +6,10 @@ Pair = tuple[int, int]  # the lower rank first
 
 
 def tournament(ranks: Sequence[int], at_once: int | None = None) -> Iterator[list[Pair]]:
-    """Rounds in which each rank meets each other one once: P-1 for P ranks, P where P is odd.
+    """Yields rounds in which each rank meets each other one once: P-1 rounds for P ranks, or P if P is odd.
 
-    The circle method: the first one stands still, the others turn by a place a round. at_once: pairs that play at the
-    same time; a round of more is several.
+    This is the circle method: the first rank stays, and the others rotate by one place each round. at_once: the most
+    pairs at the same time; a larger round is split.
     """
     circle: list[int | None] = [*ranks, *[None] * (len(ranks) % 2)]
     half = len(circle) // 2

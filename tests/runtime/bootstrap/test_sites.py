@@ -158,7 +158,7 @@ def test_the_probe_tells_the_rate_from_delay_a_burst_and_a_stall(trip, mbit):
         free, burst = min(burst, count), max(0, burst - count)
         return trip + (count - free) / (mbit * MBIT) + next(stalls, 0)
 
-    assert pair_probe._rate(transfer, trip, Effort(0.06)) == pytest.approx(mbit * MBIT)
+    assert pair_probe._measure_rate(transfer, trip, Effort(0.06)) == pytest.approx(mbit * MBIT)
 
 
 def test_the_probe_sends_random_bytes_both_ways():
