@@ -21,8 +21,8 @@ class Dialer:
         self._address, self._key, self._proxy = address, key, None
         host, _, port = address.lower().rpartition(":")
         self._host, self._port = host.strip("[]"), int(port)
-        (name, url) = _first_variable("https_proxy", "all_proxy")
-        (exemptions_name, exemptions) = _first_variable("no_proxy")
+        name, url = _first_variable("https_proxy", "all_proxy")
+        exemptions_name, exemptions = _first_variable("no_proxy")
         if not url or is_exempt(self._host, self._port, exemptions):
             return
         self._remedy = f"a party connects directly only if {exemptions_name or 'NO_PROXY'} lists {self._host}"
