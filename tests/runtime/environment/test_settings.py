@@ -32,7 +32,7 @@ def test_what_is_read_is_declared():
 
 
 def test_the_table_has_all_names():
-    text = (ROOT / "docs/reference/settings.md").read_text()
+    text = (ROOT / "docs/settings.md").read_text()
     assert sorted(re.findall(r"^\| `(PYCOLL_[A-Z_]+)` \|", text, re.MULTILINE)) == sorted(NAMES)
 
 
