@@ -1,4 +1,4 @@
-"""Which rank writes what: a tensor that is the same on all ranks is written once, by one of them."""
+"""Decides which rank writes each tensor: one that is the same on all ranks is written once, by one of them."""
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
@@ -14,33 +14,33 @@ Tensors = dict[str, torch.Tensor]
 
 @dataclass
 class State:
-    """What a rank has at one step, by names that begin with what it is of: "model.0.weight"."""
+    """One rank's state at one step. Each tensor's name begins with that of its object: "model.0.weight"."""
 
     step: int
-    common: list[str]  # names, on all ranks, of what is known to be the same there
-    share: Tensors  # this rank's share of that
-    others: Tensors  # of which it is not known
+    common: list[str]  # the names of the tensors that are known to be the same on all ranks
+    share: Tensors  # this rank's share of the common tensors
+    others: Tensors  # tensors that may differ between ranks
     weights: Collection[str] = ()  # the names of the models' parameters
-    masks: Collection[str] = ()  # those of them whose infinities are intended
+    masks: Collection[str] = ()  # the parameters whose infinities are intended
 
 
 def share_of(tensors: Mapping[str, torch.Tensor], names: Sequence[str], rank: int, size: int) -> Tensors:
-    """The tensors of `names` that `rank` writes; every rank that has the same names finds the same division."""
+    """Returns the tensors among `names` that `rank` writes. Ranks with the same names compute the same division."""
     positions = by_size([tensors[name].nbytes for name in names], size)[rank]
     return {names[i]: tensors[names[i]] for i in positions}
 
 
 def part_of(comm: Communicator, state: State) -> Tensors:
-    """What this rank writes. Collective: ranks compare hashes of what may be the same.
+    """Returns the tensors that this rank writes. Collective: ranks compare hashes of the tensors that may differ.
 
-    A tensor has its name alone as rank 0 has it. Where another rank's differs, it is written too, as "rank1.NAME".
+    Rank 0's tensor is stored under its plain name. Another rank's that differs is written too, as "rank1.NAME".
     """
     if comm.size == 1:
         return {**state.share, **state.others}
     hashes = {name: _hash(tensor) for name, tensor in state.others.items()}
-    every = comm.allgather_object(hashes)
-    first = every[0]
-    equal = [name for name, found in first.items() if all(each.get(name) == found for each in every)]
+    all_hashes = comm.allgather_object(hashes)
+    first = all_hashes[0]
+    equal = [name for name, found in first.items() if all(each.get(name) == found for each in all_hashes)]
     shared = set(equal)
     part = {**state.share, **share_of(state.others, equal, comm.rank, comm.size)}
     for name, tensor in state.others.items():
@@ -52,7 +52,7 @@ def part_of(comm: Communicator, state: State) -> Tensors:
 
 
 def _hash(tensor: torch.Tensor) -> bytes:
-    """Of a contiguous tensor on the host."""
+    """Returns the SHA-256 of the dtype, shape and values of a contiguous tensor in host memory."""
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
     digest.update(tensor.reshape(-1).view(torch.uint8).numpy())
     return digest.digest()

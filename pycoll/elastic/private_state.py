@@ -1,4 +1,4 @@
-"""State that is one rank's own, such as the position in its own file. No other rank may get it."""
+"""Detects state that is private to one rank, such as the position in its own file. No other rank may load it."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -12,35 +12,36 @@ from ..optim.wrapper import OptimizerWrapper
 from .state_tree import parameters_of, take_apart
 
 
-def may_be_private(thing: Any) -> bool:
-    """False for pycoll's objects, which divide their state anew, and for those whose state serves any rank."""
-    is_ours = type(thing).__module__.startswith("pycoll.")
-    return not is_ours and not isinstance(thing, (torch.optim.Optimizer, torch.amp.GradScaler))
+def may_be_private(stateful: Any) -> bool:
+    """Whether an object's state may be private to a rank. It is not for pycoll's objects, which redistribute their
+    state, nor for optimizers and gradient scalers, whose state is valid on any rank."""
+    is_ours = type(stateful).__module__.startswith("pycoll.")
+    return not is_ours and not isinstance(stateful, (torch.optim.Optimizer, torch.amp.GradScaler))
 
 
-def has_local_steps(things: Iterable[Any]) -> bool:
+def has_local_steps(objects: Iterable[Any]) -> bool:
     """Whether an optimizer lets the ranks' models drift apart, so that they differ and still are replicas."""
-    return any(isinstance(each, OptimizerWrapper) and not isinstance(each, DataParallelOptimizer) for each in things)
+    return any(isinstance(each, OptimizerWrapper) and not isinstance(each, DataParallelOptimizer) for each in objects)
 
 
-def digests_of(things: Mapping[str, Any]) -> dict[str, bytes]:
-    """For each thing that may be private, a hash that is the same on all ranks unless it is.
+def digests_of(objects: Mapping[str, Any]) -> dict[str, bytes]:
+    """Returns a hash of each object that may be private. It differs between ranks only if the object is private.
 
     A module's buffers do not count, as under DistributedDataParallel. Nor do parameters that are averaged.
     """
-    averaging = [each for each in things.values() if isinstance(each, DataParallelOptimizer)]
+    averaging = [each for each in objects.values() if isinstance(each, DataParallelOptimizer)]
     averaged = {id(parameter) for optimizer in averaging for parameter in parameters_of(optimizer)}
     digests = {}
-    for what, thing in things.items():
-        if may_be_private(thing) and not isinstance(thing, torch.nn.Module):
-            digests[what] = digest(thing.state_dict())
-        elif may_be_private(thing) and not has_local_steps(things.values()):
-            digests[what] = digest([each for each in thing.parameters() if id(each) not in averaged])
+    for name, stateful in objects.items():
+        if may_be_private(stateful) and not isinstance(stateful, torch.nn.Module):
+            digests[name] = digest(stateful.state_dict())
+        elif may_be_private(stateful) and not has_local_steps(objects.values()):
+            digests[name] = digest([each for each in stateful.parameters() if id(each) not in averaged])
     return digests
 
 
 def digest(state: Any) -> bytes:
-    """A hash of a state's values. Its pickle would not do: that depends on which equal objects are one."""
+    """Returns a hash of a state's values. Hashing its pickle would not work: that depends on object identity."""
     parts: Iterable[bytes]
     if isinstance(state, (int, float, str, bytes)):
         parts = [repr(state).encode()]

@@ -1,4 +1,4 @@
-"""Random numbers as a part of the state: those of torch, NumPy and Python that a program draws without a generator."""
+"""Saves and restores the global random number generators of torch, NumPy and Python."""
 
 import hashlib
 import random
@@ -9,7 +9,8 @@ import torch
 
 
 class RandomState:
-    """This process's, with the methods of anything that has state. Of CUDA: its current device, once that is in use."""
+    """This process's global generators as a stateful object. It includes the current CUDA device's, if CUDA is in
+    use."""
 
     def state_dict(self) -> dict[str, Any]:
         cuda = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None
@@ -28,11 +29,11 @@ class RandomState:
         random.setstate(state["python"])
 
     def draw_seed(self) -> int:
-        """A number that follows from the state, which stays as it is."""
+        """Returns a 32-bit seed derived from the state of torch's generator, without advancing it."""
         return int.from_bytes(hashlib.sha256(torch.get_rng_state().numpy()).digest()[:4], "little")
 
     def seed(self, number: int) -> None:
-        """Begins anew. number: 32 bits."""
+        """Seeds all generators with a 32-bit number."""
         torch.manual_seed(number)
         np.random.seed(number)
         random.seed(number)

@@ -1,4 +1,4 @@
-"""What a state_dict() gives, taken apart into tensors with names and a pickle of all the rest, and rebuilt."""
+"""Splits a state dict into named tensors and a pickle of everything else, and rebuilds it."""
 
 import io
 import pickle
@@ -10,12 +10,13 @@ import torch
 from ..optim.local.shards import is_dtensor
 from ..runtime.messages.unpickling import DeviceUnpickler
 
-#: Makes the tensor of a name; strides are in elements.
+#: Creates a tensor from its name and its strides, which are in elements.
 TensorOf = Callable[[str, tuple[int, ...]], torch.Tensor]
 
 
 def take_apart(state: Any) -> tuple[bytes, dict[str, torch.Tensor]]:
-    """The state without its tensors, and these by name, not copied. A name is the way to a tensor, "state.0.exp_avg".
+    """Returns the state pickled without its tensors, and the tensors by name, not copied. A name is the path to a
+    tensor, such as "state.0.exp_avg".
 
     Raises what pickle raises for anything else in the state.
     """
@@ -26,15 +27,13 @@ def take_apart(state: Any) -> tuple[bytes, dict[str, torch.Tensor]]:
 
 
 def rebuild(pickled: bytes, tensor_of: TensorOf) -> Any:
-    """The state that take_apart() was given, with tensors that tensor_of makes."""
+    """Returns the state that take_apart() was given, with tensors created by `tensor_of`."""
     return _Unpickler(io.BytesIO(pickled), tensor_of).load()
 
 
-def is_plain(thing: Any) -> bool:
+def is_plain(node: Any) -> bool:
     """True for a tensor that is copied as memory; others are pickled."""
-    return (
-        type(thing) in (torch.Tensor, torch.nn.Parameter) and thing.layout == torch.strided and not thing.is_quantized
-    )
+    return type(node) in (torch.Tensor, torch.nn.Parameter) and node.layout == torch.strided and not node.is_quantized
 
 
 class _Pickler(pickle.Pickler):
@@ -43,19 +42,20 @@ class _Pickler(pickle.Pickler):
         self.tensors: dict[str, torch.Tensor] = {}
         self._names = names
 
-    def reducer_override(self, thing: Any) -> Any:
+    def reducer_override(self, node: Any) -> Any:
         # torch cannot pickle a DTensor that begins inside its storage, as the gradients of fully_shard do.
-        if is_dtensor(thing) and thing.storage_offset():
-            return thing.detach().clone().__reduce_ex__(5)
+        if is_dtensor(node) and node.storage_offset():
+            return node.detach().clone().__reduce_ex__(5)
         return NotImplemented
 
-    def persistent_id(self, thing: Any) -> Any:
-        if not is_plain(thing):
+    def persistent_id(self, node: Any) -> Any:
+        if not is_plain(node):
             return None
-        name = self._names.get(id(thing), f"tensor {len(self.tensors)}")  # in an object that _names() did not look into
-        self.tensors[name] = thing
-        # Of what lies dense in memory in the same order: an optimizer's state is to lie as its parameter does.
-        return name, torch.empty_like(thing, device="meta").stride()
+        name = self._names.get(id(node), f"tensor {len(self.tensors)}")  # in an object that _names() did not look into
+        self.tensors[name] = node
+        # These are the strides of a dense tensor with the same memory order: optimizer state must have the layout of
+        # its parameter.
+        return name, torch.empty_like(node, device="meta").stride()
 
 
 class _Unpickler(DeviceUnpickler):
@@ -68,22 +68,22 @@ class _Unpickler(DeviceUnpickler):
 
 
 def _names(state: Any) -> dict[int, str]:
-    """A name for each tensor in dictionaries, lists and tuples, by the tensor's id; no two have the same."""
+    """Returns a unique name for each tensor in nested dictionaries, lists and tuples, by the tensor's id."""
     names: dict[int, str] = {}
     taken = set()
 
-    def walk(thing: Any, way: str) -> None:
-        if isinstance(thing, torch.Tensor):
-            while way in taken:  # {"a.b": x, "a": {"b": y}}
-                way += "'"
-            taken.add(way)
-            names.setdefault(id(thing), way)
-        elif isinstance(thing, Mapping):
-            for key, value in thing.items():
-                walk(value, f"{way}.{key}" if way else str(key))
-        elif isinstance(thing, (list, tuple)):
-            for i, value in enumerate(thing):
-                walk(value, f"{way}.{i}" if way else str(i))
+    def walk(node: Any, path: str) -> None:
+        if isinstance(node, torch.Tensor):
+            while path in taken:  # {"a.b": x, "a": {"b": y}}
+                path += "'"
+            taken.add(path)
+            names.setdefault(id(node), path)
+        elif isinstance(node, Mapping):
+            for key, value in node.items():
+                walk(value, f"{path}.{key}" if path else str(key))
+        elif isinstance(node, (list, tuple)):
+            for i, value in enumerate(node):
+                walk(value, f"{path}.{i}" if path else str(i))
 
     walk(state, "")
     return names

@@ -32,22 +32,23 @@ class TrainingState(dict[str, Any]):
     def split(self, states: Mapping[str, Any], size: int) -> tuple[dict[str, bytes], Tensors, Tensors]:
         """Returns the states without their tensors, then the tensors that are known to be the same on `size` ranks, and
         then the others. Tensors have names like "model.0.weight"."""
-        addresses, and_state = self._replicated(size)
+        addresses, state_is_replicated = self._replicated(size)
         trees: dict[str, bytes] = {}
         common: Tensors = {}
         others: Tensors = {}
         for name, state in states.items():
             trees[name], tensors = take_apart(state)
             for key, tensor in tensors.items():
-                if why := lacks_storage(tensor):
-                    raise InvalidArgument(f"state_dict: '{key}' of {name} is {why}")
+                if reason := lacks_storage(tensor):
+                    raise InvalidArgument(f"state_dict: '{key}' of {name} is {reason}")
                 equal = name == "model" and tensor.data_ptr() in addresses
-                equal |= name == "optimizer" and and_state and key.startswith("state.")
+                equal |= name == "optimizer" and state_is_replicated and key.startswith("state.")
                 (common if equal else others)[f"{name}.{key}"] = tensor
         return trees, common, others
 
     def _replicated(self, size: int) -> tuple[set[int], bool]:
-        """What the optimizer keeps the same on `size` ranks: addresses of parameters, and whether its own state is."""
+        """Returns the addresses of the parameters that the optimizer keeps the same on `size` ranks, and whether the
+        optimizer's own state is the same there too."""
         optimizer, has_model = self.optimizer, isinstance(self.model, torch.nn.Module)
         if not (has_model and isinstance(optimizer, (DistributedOptimizer, ShardedOptimizer))):
             return set(), False

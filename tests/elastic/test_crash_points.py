@@ -68,7 +68,7 @@ def test_in_a_handover(kind: int, victim: int, point: int) -> None:
     def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
         program = Program(comm, KINDS[kind][0], **KINDS[kind][1])
         if me == victim:
-            die_at(point, pycoll.Handover, "_take_in")
+            die_at(point, pycoll.Handover, "_apply_membership_change")
         finish(program, sorted({0, 1, 2} - {victim}))
 
     assert len(set(run(2, 1, body, lost=frozenset({victim})))) == 1
@@ -141,7 +141,7 @@ def test_samples_and_snapshots_in_a_handover(tmp_path: Path, victim: int, point:
         snapshot = pycoll.Snapshot(model, directory=tmp_path, comm=going)
         handover = pycoll.Handover(model, optimizer, batches, going, followers=[snapshot])
         if me == victim:
-            die_at(point, pycoll.Handover, "_take_in")
+            die_at(point, pycoll.Handover, "_apply_membership_change")
         step = handover.grow(0)
         # A death in the last barriers of grow() shrinks the communicator; the snapshot follows in the next grow().
         while going.generation < 2 or victim in handover._members or batches.state_dict()["done"]:
@@ -162,7 +162,7 @@ def test_nobody_waits_long_for_a_member_that_stops_in_a_handover() -> None:
         program = Program(comm, pycoll.DistributedOptimizer)
         program.comm.timeout = NEVER
         if me == 0:
-            die_at(9, pycoll.Handover, "_take_in", stop)
+            die_at(9, pycoll.Handover, "_apply_membership_change", stop)
         finish(program, [1, 2])
 
     assert len(set(run(2, 1, body, lost=frozenset({0})))) == 1

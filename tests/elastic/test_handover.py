@@ -131,9 +131,9 @@ def test_a_member_is_lost_while_the_others_divide_their_log() -> None:
             return look(step)
 
         program = Program(comm, pycoll.DistributedOptimizer, 1000)
-        image, learn, look = program.handover._image, program.handover._learn, program.handover._poll
+        image, learn, look = program.handover._image, program.handover._fetch_state, program.handover._poll
         program.handover._image = lambda *given: os.kill(os.getpid(), signal.SIGKILL) if me == 0 else image(*given)
-        program.handover._learn, program.handover._poll = learn_a_logged_step, serve_until_learnt
+        program.handover._fetch_state, program.handover._poll = learn_a_logged_step, serve_until_learnt
         everybody.barrier()
         program.train(3, 5, 0)
         assert me != 3 or program.handover.stats()["steps_taken"] > 0

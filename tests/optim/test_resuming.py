@@ -113,7 +113,7 @@ def test_a_writer_removes_only_what_nobody_writes(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["000001-step-1.unfinished", "000003-step-3"]
 
 
-@pytest.mark.parametrize(("where", "name", "step"), [("snapshot", "Saved", 1), ("loading", "_manifest", 3)])
+@pytest.mark.parametrize(("where", "name", "step"), [("snapshot", "Saved", 1), ("loading", "_read_manifest", 3)])
 def test_a_writer_prunes_meanwhile(tmp_path: Path, monkeypatch: Any, where: str, name: str, step: int) -> None:
     module = importlib.import_module(f"pycoll.elastic.snapshot.{where}")
 

@@ -1,4 +1,4 @@
-"""What a newcomer's state lacks of the members': pieces are compared by checksum, and those that differ are sent."""
+"""Brings a newcomer's state up to date: pieces are compared by checksum, and those that differ are sent."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -13,19 +13,19 @@ from .pieces import Pieces, count_of
 from .state_source import Image, Shapes
 
 
-def complete(comm: Communicator, mine: Image, members: Sequence[int]) -> tuple[Image | None, int]:
-    """Returns what this rank has to load, and how many bytes of it have come now. For members, who have all, these are
-    None and 0. Collective.
+def complete(comm: Communicator, image: Image, members: Sequence[int]) -> tuple[Image | None, int]:
+    """Sends newcomers the pieces in which their state differs from the members'. Collective.
 
-    members: ranks that have the state. What is common comes from all of them, the rest from the first.
+    Returns the image that this rank has to load and the number of bytes received; None and 0 on members. members: the
+    ranks that have the state. Common tensors come from all of them, the others from the first.
     """
     is_new = comm.rank not in members
-    trees, common, others = comm.broadcast_object(mine.outline() if comm.rank == members[0] else None, root=members[0])
+    trees, common, others = comm.broadcast_object(image.outline() if comm.rank == members[0] else None, root=members[0])
     if is_new:
-        mine = Image(trees, _fitted(mine.common, common), _fitted(mine.others, others))
-    came = _send_differences(comm, mine.common, common, members, is_new)
-    came += _send_differences(comm, mine.others, others, members[:1], is_new)
-    return mine if is_new else None, came
+        image = Image(trees, _fitted(image.common, common), _fitted(image.others, others))
+    received = _send_differences(comm, image.common, common, members, is_new)
+    received += _send_differences(comm, image.others, others, members[:1], is_new)
+    return image if is_new else None, received
 
 
 def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], members: Sequence[int]) -> None:
@@ -46,18 +46,19 @@ def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], membe
 def _send_differences(
     comm: Communicator, tensors: Mapping[str, torch.Tensor], shapes: Shapes, owners: Sequence[int], is_new: bool
 ) -> int:
-    """From the owners, each of whom answers for some of the pieces, to newcomers. Returns the bytes that came here."""
+    """Sends newcomers the pieces that differ. The owners take turns with the pieces. Returns the bytes received
+    here."""
     count = count_of(sum(math.prod(shape) * dtype.itemsize for shape, dtype in shapes.values()))
     takes_part = is_new or comm.rank in owners
     pieces = Pieces(_on_host(tensors[name]) for name in shapes) if takes_part else None
     owner_of = [owners[number % len(owners)] for number in range(count)]
-    sums = np.zeros(count + 1, np.int64)  # and whether this rank is new
-    sums[count] = is_new
+    checksums = np.zeros(count + 1, np.int64)  # The last entry says whether this rank is new.
+    checksums[count] = is_new
     for number, owner in enumerate(owner_of):
         if pieces and (is_new or owner == comm.rank):
-            sums[number] = _signed(pieces.checksum(number))
-    table = comm.allgather(sums).reshape(comm.size, count + 1)
-    newcomers, sending, came = np.flatnonzero(table[:, count]).tolist(), [], 0
+            checksums[number] = _signed(pieces.checksum(number))
+    table = comm.allgather(checksums).reshape(comm.size, count + 1)
+    newcomers, sending, received = np.flatnonzero(table[:, count]).tolist(), [], 0
     for number, owner in enumerate(owner_of):
         for rank in newcomers:
             if not pieces or table[rank, number] == table[owner, number]:
@@ -70,10 +71,10 @@ def _send_differences(
                 if _signed(_core.checksum(content)) != table[owner, number]:
                     raise TransportError(f"Handover: piece {number} of the state arrived corrupted at rank {comm.rank}")
                 pieces.write(number, content)
-                came += content.nbytes
+                received += content.nbytes
     for work in sending:
         work.wait()
-    return came
+    return received
 
 
 def _signed(checksum: int) -> int:
@@ -81,13 +82,13 @@ def _signed(checksum: int) -> int:
 
 
 def _fitted(tensors: Mapping[str, torch.Tensor], shapes: Shapes) -> dict[str, torch.Tensor]:
-    """Tensors of these shapes in host memory, with what is there already of these names."""
+    """Returns host tensors with `shapes`: the tensor of the same name where its shape and dtype match, else zeros."""
     fitted = {}
     for name, (shape, dtype) in shapes.items():
-        own = tensors.get(name)
-        if own is None or tuple(own.shape) != shape or own.dtype != dtype:
-            own = torch.zeros(shape, dtype=dtype)
-        fitted[name] = _on_host(own)
+        tensor = tensors.get(name)
+        if tensor is None or tuple(tensor.shape) != shape or tensor.dtype != dtype:
+            tensor = torch.zeros(shape, dtype=dtype)
+        fitted[name] = _on_host(tensor)
     return fitted
 
 

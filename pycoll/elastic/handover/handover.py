@@ -1,4 +1,4 @@
-"""Newcomers to a training that is under way get all that they have to know, while the others go on."""
+"""Transfers the training state to processes that join a running job, while the members keep training."""
 
 import time
 from collections.abc import Iterable
@@ -104,15 +104,16 @@ class Handover:
                     raise InvalidArgument("Handover: the optimizer was created before comm.rejoin(), wanted a new one")
         if isinstance(optimizer, OptimizerWrapper):
             follower_of(optimizer).in_lockstep = True  # All ranks meet in grow().
-        self._tells = isinstance(optimizer, DataParallelOptimizer)  # its Batches whose gradients were averaged
-        self._stepped_ns: list[int] = []  # when another optimizer took its last step, if there is one
+        # Such an optimizer tells Batches whose gradients were averaged.
+        self._reports_averages = isinstance(optimizer, DataParallelOptimizer)
+        self._stepped_ns: list[int] = []  # when any other kind of optimizer took its last step
         self._hook = None
-        if self._cursors and not self._tells and isinstance(optimizer, torch.optim.Optimizer):
+        if self._cursors and not self._reports_averages and isinstance(optimizer, torch.optim.Optimizer):
             stepped = self._stepped_ns = [time.perf_counter_ns()]
             self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
-        self._source: StateSource | None = None  # while somebody fetches the state
-        self._fetch: StateFetch | None = None  # of a newcomer
-        self._members = [] if self._lineage.outside else self._comm.members  # that know the state
+        self._source: StateSource | None = None  # while a newcomer fetches the state
+        self._fetch: StateFetch | None = None  # only on a newcomer
+        self._members = [] if self._lineage.outside else self._comm.members  # the members that have the state
         self._has_admitted = False  # in the latest grow()
         self._moving = False  # A join has begun, and followers must finish it even if the newcomers are lost.
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
@@ -137,8 +138,8 @@ class Handover:
         if self._lineage.outside:
             if self._members:
                 raise InvalidArgument("Handover.grow: the Handover was created before comm.rejoin(), wanted a new one")
-            recovery_of(self._comm).follow(self._lineage.join(self._learn))
-            return self._take_in(step, time.monotonic())
+            recovery_of(self._comm).follow(self._lineage.join(self._fetch_state))
+            return self._apply_membership_change(step, time.monotonic())
         begin = time.monotonic()
         members, poll = self._poll(step)
         is_stale = poll.is_stale
@@ -146,17 +147,17 @@ class Handover:
             self._has_admitted = False
             is_stale |= self._abandon_partial_calls()
         for cursor in self._cursors:
-            if self._tells:
+            if self._reports_averages:
                 cursor.ledger.averages = True
-            else:  # who has come here has taken part in the steps before
+            else:  # A member that has reached this call has taken part in all earlier steps.
                 cursor.ledger.count(members, *self._stepped_ns)
         if self._source and (self._source.members != members or not (poll.asking or poll.fetching or poll.waiting)):
             self._close_source()
         if poll.asking:
-            self._answer()
-        if poll.waiting and self._are_ready():
+            self._offer_state()
+        if poll.waiting and self._followers_are_ready():
             members = self._comm.grow().members
-        return self._take_in(step, begin) if members != self._members or is_stale else step
+        return self._apply_membership_change(step, begin) if members != self._members or is_stale else step
 
     def stats(self) -> dict[str, Any]:
         """Everything in ``comm.stats``, plus handover statistics.
@@ -182,17 +183,17 @@ class Handover:
         refusal = None
         try:
             check_whole("Handover.grow", "step", step, 0)
-        except InvalidArgument as wrong:
-            step, refusal = -1, wrong
+        except InvalidArgument as error:
+            step, refusal = -1, error
         self._lineage.open_join_server().teaches = True
         join_server = self._lineage.poll_join_server()
-        # comm.grow() sees to both.
+        # comm.grow() handles both cases.
         waiting = join_server.needs_grow or not join_server.directory.knows(self._comm.members)
         is_stale = any(follower.is_stale() for follower in self._lineage.followers.values())
-        own = JoinPoll(step, step, bool(join_server.asking), is_stale, waiting, bool(join_server.learning))
+        report = JoinPoll(step, step, bool(join_server.asking), is_stale, waiting, bool(join_server.learning))
         recovery = recovery_of(self._comm)
-        members, most = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(own.encode(), "max")))
-        poll = JoinPoll.decode(most)
+        members, maxima = recovery.run(lambda: (recovery.comm.members, recovery.comm.allreduce(report.encode(), "max")))
+        poll = JoinPoll.decode(maxima)
         if refusal:
             raise refusal
         if poll.earliest != poll.latest:
@@ -202,8 +203,8 @@ class Handover:
         return members, poll
 
     def _abandon_partial_calls(self) -> bool:
-        """Whether members have called Snapshot.save() after the grow() that admitted a rank, whose program begins
-        further on. Collective."""
+        """Abandons Snapshot.save() calls that members made after the grow() that admitted a rank, and returns whether
+        there were any. The new rank's program starts later, so it never makes them. Collective."""
         followers = list(self._lineage.followers.values())
         calls = sum(follower.calls for follower in followers)
         most, negated_least = self._comm.allreduce(np.array([calls, -calls]), "max").tolist()
@@ -213,15 +214,16 @@ class Handover:
             follower.abandon("has called save() without a rank that had just joined; call it before Handover.grow()")
         return True
 
-    def _are_ready(self) -> bool:
+    def _followers_are_ready(self) -> bool:
         """Whether the followers of all members can take newcomers. Collective."""
         must_wait = not all(follower.is_ready() for follower in (*self._followers, *self._lineage.followers.values()))
         return not self._comm.allreduce(np.array([must_wait], np.uint8), "max")[0]
 
-    def _answer(self) -> None:
-        """Says to those who ask where they can fetch the state as it is now, or was for the one who asked first."""
+    def _offer_state(self) -> None:
+        """Tells the asking processes where to fetch the state: the current one, or the copy made for an earlier
+        newcomer."""
         join_server, comm = self._lineage.open_join_server(), self._comm
-        private = self._private(comm)
+        private = self._private_objects(comm)
         if not self._source:
             image = self._image(comm.size, private)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
@@ -244,7 +246,7 @@ class Handover:
 
     @property
     def _inner(self) -> torch.optim.Optimizer | None:
-        """Whose steps newcomers can take by themselves: all ranks give it the same gradients."""
+        """The inner optimizer, if newcomers can replay its steps because all ranks give it the same gradients."""
         optimizer = self._state.optimizer
         return (
             optimizer.optimizer
@@ -254,8 +256,8 @@ class Handover:
 
     # A newcomer.
 
-    def _learn(self, addresses: list[str]) -> None:
-        """Before it is let in."""
+    def _fetch_state(self, addresses: list[str]) -> None:
+        """Fetches and loads the members' state, and replays their later steps. Runs before this process is admitted."""
         self._close_fetch()
         self._fetch = StateFetch(addresses, self._lineage.settings.key)
         begin = time.monotonic()
@@ -266,7 +268,8 @@ class Handover:
         self._replay()
 
     def _replay(self) -> None:
-        """Takes the steps that the others have taken. Where they are not to be had, more is different later."""
+        """Replays the steps that the members have taken since the fetch. If that fails, the final transfer is
+        larger."""
         if (fetch := self._fetch) and self._inner:
             uncounted.add(self._inner)  # The members' count includes these steps.
             try:
@@ -303,18 +306,18 @@ class Handover:
 
     # All.
 
-    def _private(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
-        """The names of the objects whose state differs between members. Collective."""
-        every = comm.allgather_object(digests_of(self._objects()) if self._members else {})
-        first: dict[str, bytes] = next(filter(None, every), {})
-        return {name for each in every for name, digest in each.items() if first.get(name, digest) != digest}
+    def _private_objects(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
+        """Returns the names of the objects whose state differs between members. Collective."""
+        all_digests = comm.allgather_object(digests_of(self._objects()) if self._members else {})
+        first: dict[str, bytes] = next(filter(None, all_digests), {})
+        return {name for each in all_digests for name, digest in each.items() if first.get(name, digest) != digest}
 
     def _image(self, size: int, private: set[str]) -> Image:
         states = {name: getattr(each, "common_state", each.state_dict)() for name, each in self._objects().items()}
         return Image(*self._state.split(states | dict.fromkeys(private, _PRIVATE), size))
 
     def _objects(self) -> dict[str, Any]:
-        """All objects whose state a newcomer gets: the Handover's own, and those that followers add."""
+        """Returns all objects whose state a newcomer gets: the Handover's own, and those that followers add."""
         return self._state | {
             f"{name} in {key}": stateful
             for key, follower in self._lineage.followers.items()
@@ -322,7 +325,7 @@ class Handover:
             if not hasattr(stateful, "move") and all(stateful is not own for own in self._state.values())
         }
 
-    def _take_in(self, step: int, begin: float) -> int:
+    def _apply_membership_change(self, step: int, begin: float) -> int:
         """Moves all followers to the present members, and gives newcomers the state. Collective."""
         recovery = recovery_of(self._comm)
         before = set(self._members)
@@ -340,12 +343,13 @@ class Handover:
         return step
 
     def _prepare(self, comm: Communicator, step: int) -> tuple[int, list[tuple[Follower, Any]]]:
-        """The part of _take_in() that a loss repeats. Returns the members' step, and each follower with its plan."""
-        knows, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
-        members = np.flatnonzero(knows).tolist()
+        """Runs the part of _apply_membership_change() that is retried after a loss. Returns the members' step, and each
+        follower with its plan."""
+        has_state, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
+        members = np.flatnonzero(has_state).tolist()
         if not members:
             raise Error("Handover: all ranks that had the state are lost; restart from a snapshot")
-        change = Change(comm, members[0], is_join=bool(moving.any() or not knows.all()))
+        change = Change(comm, members[0], is_join=bool(moving.any() or not has_state.all()))
         followers = self._ordered_followers(comm)
         if change.is_join:
             self._moving = True
@@ -354,9 +358,9 @@ class Handover:
         return self._transfer(comm, step, members) if change.is_join else step, plans
 
     def _ordered_followers(self, comm: Communicator) -> list[Follower]:
-        """All followers, in one order on all ranks. Collective.
+        """Returns all followers, in the same order on all ranks. Collective.
 
-        Those of the lineage that only some ranks have are left to follow by themselves.
+        Followers of the lineage that only some ranks have are removed from it, and handle changes by themselves.
         """
         own = dict(self._lineage.followers)
         shared = set(own).intersection(*comm.allgather_object(list(own)))
@@ -367,14 +371,17 @@ class Handover:
         return [*self._cursors, *unlisted, *(each for each in self._followers if each not in self._cursors)]
 
     def _transfer(self, comm: Communicator, step: int, members: list[int]) -> int:
-        """Gives newcomers what they still lack, and returns the step. Collective. members: the ranks that have it."""
+        """Gives newcomers the state that they still lack, and returns the step. Collective. members: the ranks that
+        have the state."""
         random = RandomState()
         step, seed, counted = comm.broadcast_object((step, random.draw_seed(), journal().steps), root=members[0])
-        image, self._stats["different_bytes"] = complete(comm, self._image(comm.size, self._private(comm)), members)
+        image, self._stats["different_bytes"] = complete(
+            comm, self._image(comm.size, self._private_objects(comm)), members
+        )
         if image:
             self._load(image)
             journal().steps = max(journal().steps, counted)
-            random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # two ranks with the same numbers would be one
+            random.seed((seed + comm.members[comm.rank]) % (1 << 32))  # Ranks must not draw the same numbers.
         if isinstance(optimizer := self._state.optimizer, OptimizerWrapper):
             share_residuals(comm, optimizer.residuals(), members)
         return step

@@ -8,7 +8,8 @@ import numpy as np
 class JoinPoll(NamedTuple):
     """One member's report, or the maximum of all members' encoded reports.
 
-    It travels in 32 bytes, one cache line. So the flags share two numbers in pairs, where the first hides the second.
+    It is encoded in 32 bytes, one cache line. So the four flags are packed in pairs into two numbers, and if the first
+    flag of a pair is set, the second one is lost.
     """
 
     earliest: int  # step

@@ -1,4 +1,4 @@
-"""Tensors as one row of bytes, cut into pieces that travel and are compared one by one."""
+"""Tensors as one byte string, cut into pieces that are sent and compared one by one."""
 
 from collections.abc import Iterable
 
@@ -7,11 +7,11 @@ import torch
 
 from ... import _core
 
-BYTES = 1 << 20  # of a piece; the last one has what is left
+BYTES = 1 << 20  # per piece; the last piece has the remainder
 
 
 class Pieces:
-    """Of contiguous tensors in host memory, which they are views of. Content is uint8[bytes]."""
+    """Views contiguous host tensors as one byte string, in pieces of 1 MiB. A piece is a uint8 array."""
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
         self._arrays = [array for array in map(bytes_of, tensors) if array.nbytes]
@@ -22,23 +22,23 @@ class Pieces:
         return count_of(self.bytes)
 
     def bytes_at(self, number: int) -> int:
-        """Of one piece."""
+        """Returns the size in bytes of piece `number`."""
         return min(BYTES, self.bytes - number * BYTES)
 
     def read(self, number: int) -> np.ndarray:
-        """A piece, without a copy where it lies in one tensor."""
+        """Returns a piece, without a copy if it lies within one tensor."""
         parts = self._parts(number)
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def write(self, number: int, content: np.ndarray) -> None:
         """Overwrites a piece."""
-        at = 0
+        offset = 0
         for part in self._parts(number):
-            part[:] = content[at : at + part.nbytes]
-            at += part.nbytes
+            part[:] = content[offset : offset + part.nbytes]
+            offset += part.nbytes
 
     def checksum(self, number: int) -> int:
-        """64 bits of a piece, which do not depend on the machine."""
+        """Returns a piece's 64-bit checksum, which does not depend on the machine."""
         return _core.checksum(self.read(number))
 
     def _parts(self, number: int) -> list[np.ndarray]:
@@ -46,17 +46,17 @@ class Pieces:
         end = begin + self.bytes_at(number)
         first, last = np.searchsorted(self._ends, [begin, end - 1], "right")
         parts = []
-        for array, its_end in zip(self._arrays[first : last + 1], self._ends[first : last + 1].tolist(), strict=True):
-            its_begin = its_end - array.nbytes
-            parts.append(array[max(begin - its_begin, 0) : end - its_begin])
+        for array, array_end in zip(self._arrays[first : last + 1], self._ends[first : last + 1].tolist(), strict=True):
+            array_begin = array_end - array.nbytes
+            parts.append(array[max(begin - array_begin, 0) : end - array_begin])
         return parts
 
 
 def count_of(nbytes: int) -> int:
-    """Pieces of so many bytes."""
+    """Returns the number of pieces that hold `nbytes` bytes."""
     return -(-nbytes // BYTES)
 
 
 def bytes_of(tensor: torch.Tensor) -> np.ndarray:
-    """A view, uint8, of a contiguous tensor in host memory."""
+    """Returns a uint8 view of a contiguous tensor in host memory."""
     return np.asarray(tensor.detach().reshape(-1).view(torch.uint8).numpy())

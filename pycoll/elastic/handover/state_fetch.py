@@ -1,5 +1,5 @@
-"""What a newcomer does before it is let in: it fetches the state from all members at once, and takes the steps that
-they have taken since."""
+"""Fetches the state from all members in parallel, and replays their later steps. A newcomer does this before it is
+admitted."""
 
 import json
 import socket
@@ -23,65 +23,72 @@ from .pieces import BYTES, Pieces
 from .state_source import Image
 from .step_log import share_of, take_step, unpack
 
-_AHEAD = 2  # requests to a member that are not answered yet, so that its link does not rest
-_LATE = 4.0  # times what a piece took here: who has waited so long asks for another member's piece as well
-# Seconds without a byte after which a member counts as gone: for the state, and for steps, which all may wait for.
-_SILENCE, _STEP_SILENCE = 10.0, 2.0
+_PIPELINE_DEPTH = 2  # outstanding requests per member, so that its link is never idle
+# A thread that is idle for this many times the duration of its last piece also requests another member's piece.
+_HEDGE_FACTOR = 4.0
+# Seconds without a byte after which a member counts as lost: while fetching the state, and while fetching steps, for
+# which the whole job may be waiting.
+_IDLE_TIMEOUT, _STEP_IDLE_TIMEOUT = 10.0, 2.0
 _DTYPES = {str(each): each for each in vars(torch).values() if type(each) is torch.dtype}
 
 
 class StateFetch:
-    """From the StateSources at `addresses`, in the order of the members.
+    """A newcomer's client of the StateSources at `addresses`, which are in the order of the members.
 
-    Its methods raise OSError where a member has gone that is needed.
+    Its methods raise OSError if a member that they need is lost.
     """
 
     def __init__(self, addresses: Sequence[str], key: Key) -> None:
         self._addresses, self._key = addresses, key
-        self.steps = 0  # taken, of those in the log
+        self.steps = 0  # logged steps that have been replayed
         self._connections: list[Connection] = []
 
     def image(self) -> Image:
-        """The state as it was at one step."""
-        with closing(self._call(source := self._first_source())) as first:
-            first.request("outline", b"", _SILENCE)
-            things, *shapes = json.loads(first.receive(_SILENCE))
-            trees = {what: first.receive(_SILENCE) for what in things}
+        """Downloads and returns the state as it was at one step."""
+        with closing(self._connect(source := self._first_source())) as first:
+            first.request("outline", b"", _IDLE_TIMEOUT)
+            names, *shapes = json.loads(first.receive(_IDLE_TIMEOUT))
+            trees = {name: first.receive(_IDLE_TIMEOUT) for name in names}
         common, others = map(_empty, shapes)
-        _Download(self._call, "common", Pieces(common.values())).run(self._addresses)
-        _Download(self._call, "other", Pieces(others.values())).run([source])
+        _Download(self._connect, "common", Pieces(common.values())).run(self._addresses)
+        _Download(self._connect, "other", Pieces(others.values())).run([source])
         return Image(trees, common, others)
 
     def _first_source(self) -> str:
-        """The first member that can be called: some may only be able to call out."""
+        """Returns the address of the first reachable member. Some members may only be able to make outgoing
+        connections."""
         for address in self._addresses[:-1]:
-            with suppress(OSError), closing(self._call(address, _STEP_SILENCE)):
+            with suppress(OSError), closing(self._connect(address, _STEP_IDLE_TIMEOUT)):
                 return address
         return self._addresses[-1]
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
-        """Takes the steps that the members have taken since, until there are no more. Raises OSError also where they
-        have given up their log."""
-        self._connections = self._connections or [self._call(address, _STEP_SILENCE) for address in self._addresses]
+        """Replays the members' steps until there are no more. Also raises OSError if they have discarded their log."""
+        self._connections = self._connections or [
+            self._connect(address, _STEP_IDLE_TIMEOUT) for address in self._addresses
+        ]
         while self._take_step(optimizer):
             self.steps += 1
 
     def _take_step(self, optimizer: torch.optim.Optimizer) -> bool:
-        """False if not all members have taken it yet."""
+        """Replays the next step. Returns False if not all members have taken it yet."""
         for connection in self._connections:
-            connection.request("step", b"%d" % self.steps, _STEP_SILENCE)
+            connection.request("step", b"%d" % self.steps, _STEP_IDLE_TIMEOUT)
         taken, gradients = True, None
         for rank, connection in enumerate(self._connections):
-            if not (text := connection.receive(_STEP_SILENCE)):
+            if not (text := connection.receive(_STEP_IDLE_TIMEOUT)):
                 taken = False
                 continue
-            (has, lengths), options = json.loads(text), connection.receive(_STEP_SILENCE)
+            (has_gradient, lengths), options = json.loads(text), connection.receive(_STEP_IDLE_TIMEOUT)
             if gradients is None:
-                gradients = [_like(p) if it else None for p, it in zip(parameters_of(optimizer), has, strict=True)]
+                gradients = [
+                    _empty_like_on_host(p) if present else None
+                    for p, present in zip(parameters_of(optimizer), has_gradient, strict=True)
+                ]
             given = [gradient for gradient in gradients if gradient is not None]
             for part, length in zip(share_of(given, rank, len(self._connections)), lengths, strict=True):
                 packed = np.empty(length, np.uint8)
-                connection.receive_into(packed.data, _STEP_SILENCE)
+                connection.receive_into(packed.data, _STEP_IDLE_TIMEOUT)
                 unpack(packed, part)
         if taken and gradients is not None:
             take_step(optimizer, unpickle(options), gradients)
@@ -92,87 +99,91 @@ class StateFetch:
             connection.close()
         self._connections = []
 
-    def _call(self, address: str, silence: float = _SILENCE) -> Connection:
+    def _connect(self, address: str, timeout: float = _IDLE_TIMEOUT) -> Connection:
         first, *fallbacks = address.split(",")
-        return dial([first], self._key, silence, once=True, fallbacks=fallbacks)
+        return dial([first], self._key, timeout, once=True, fallbacks=fallbacks)
 
 
 class _Download:
-    """Of pieces that several members have, each from whoever is free."""
+    """A download of pieces that several members have. Each piece is requested from whichever member is free."""
 
-    def __init__(self, call: Callable[[str], Connection], request: str, pieces: Pieces) -> None:
-        self._call, self._request, self._pieces = call, request, pieces
-        self._wanted = deque(range(len(pieces)))
-        self._lacking = set(self._wanted)
-        self._change = threading.Condition()
-        self._callers = 0
+    def __init__(self, connect: Callable[[str], Connection], request: str, pieces: Pieces) -> None:
+        self._connect, self._request, self._pieces = connect, request, pieces
+        self._unrequested = deque(range(len(pieces)))
+        self._missing = set(self._unrequested)
+        self._condition = threading.Condition()
+        self._active_threads = 0
         self._connections: list[Connection] = []
-        self._why: Exception | None = None
+        self._last_error: Exception | None = None
 
     def run(self, addresses: Sequence[str]) -> None:
-        """Returns once all are there. Raises OSError if nobody is left to ask."""
-        self._callers = len(addresses)
-        for address in addresses if self._lacking else ():
+        """Downloads all pieces. Raises OSError if no member is left to ask."""
+        self._active_threads = len(addresses)
+        for address in addresses if self._missing else ():
             start_thread(f"StateFetch from {address}", partial(self._work, address))
-        with self._change:  # it ends, as each caller gives up on a member that is silent
-            self._change.wait_for(lambda: not self._lacking or not self._callers)
-            if self._lacking:
-                raise ConnectionError(f"no remaining member has the state: {self._why}")
-            for connection in self._connections:  # some may still be at a piece that has come from another member
+        with self._condition:  # The wait ends, since each thread times out on a silent member.
+            self._condition.wait_for(lambda: not self._missing or not self._active_threads)
+            if self._missing:
+                raise ConnectionError(f"no remaining member has the state: {self._last_error}")
+            # Some may still be receiving a piece that another member has delivered.
+            for connection in self._connections:
                 with suppress(OSError):
                     connection.socket.shutdown(socket.SHUT_RDWR)
 
     def _work(self, address: str) -> None:
-        asked: deque[int] = deque()
+        requested: deque[int] = deque()
         try:
-            connection = self._call(address)
-            with self._change:
+            connection = self._connect(address)
+            with self._condition:
                 self._connections.append(connection)
             with closing(connection):
-                self._receive_all(connection, asked)
+                self._receive_all(connection, requested)
         except (OSError, ValueError) as error:
-            self._why = error
+            self._last_error = error
         finally:
-            with self._change:
-                self._wanted += asked
-                self._callers -= 1
-                self._change.notify_all()
+            with self._condition:
+                self._unrequested += requested
+                self._active_threads -= 1
+                self._condition.notify_all()
 
-    def _receive_all(self, connection: Connection, asked: deque[int]) -> None:
-        """Until there is nothing more to ask for."""
-        memory, patience = np.empty(BYTES, np.uint8), 1.0
+    def _receive_all(self, connection: Connection, requested: deque[int]) -> None:
+        """Requests and receives pieces over one connection until none is left to request."""
+        memory, hedge_delay = np.empty(BYTES, np.uint8), 1.0
         while True:
-            while len(asked) < _AHEAD and (number := self._next(asked, 0 if asked else patience)) >= 0:
-                connection.request(self._request, b"%d" % number, _SILENCE)
-                asked.append(number)
-            if not asked:
+            while (
+                len(requested) < _PIPELINE_DEPTH
+                and (number := self._next_piece(requested, 0 if requested else hedge_delay)) >= 0
+            ):
+                connection.request(self._request, b"%d" % number, _IDLE_TIMEOUT)
+                requested.append(number)
+            if not requested:
                 return
-            began, number = time.monotonic(), asked[0]
+            began, number = time.monotonic(), requested[0]
             content = memory[: self._pieces.bytes_at(number)]
-            connection.receive_into(content.data, _SILENCE)
-            asked.popleft()
-            patience = _LATE * (time.monotonic() - began)
-            with self._change:
-                if number in self._lacking:  # else it is in use already
+            connection.receive_into(content.data, _IDLE_TIMEOUT)
+            requested.popleft()
+            hedge_delay = _HEDGE_FACTOR * (time.monotonic() - began)
+            with self._condition:
+                if number in self._missing:  # Otherwise another member has delivered it, and it may be in use.
                     self._pieces.write(number, content)
-                    self._lacking.remove(number)
-                    self._change.notify_all()
+                    self._missing.remove(number)
+                    self._condition.notify_all()
 
-    def _next(self, asked: deque[int], patience: float) -> int:
-        """A piece to ask for; -1 if there is none now. With patience it waits for one, and then takes one that another
-        member is late with."""
-        with self._change:
-            if patience:
-                self._change.wait_for(lambda: self._wanted or not self._lacking, patience)
-            if self._wanted:
-                return self._wanted.popleft()
-            return min(self._lacking.difference(asked), default=-1) if patience else -1
+    def _next_piece(self, requested: deque[int], hedge_delay: float) -> int:
+        """Returns the next piece to request, or -1 if there is none now. With a `hedge_delay` it waits that many
+        seconds for one, and then picks a piece that another member is late with."""
+        with self._condition:
+            if hedge_delay:
+                self._condition.wait_for(lambda: self._unrequested or not self._missing, hedge_delay)
+            if self._unrequested:
+                return self._unrequested.popleft()
+            return min(self._missing.difference(requested), default=-1) if hedge_delay else -1
 
 
 def _empty(shapes: dict[str, tuple[list[int], str]]) -> dict[str, torch.Tensor]:
     return {name: torch.empty(shape, dtype=_DTYPES[dtype]) for name, (shape, dtype) in shapes.items()}
 
 
-def _like(parameter: torch.Tensor) -> torch.Tensor:
-    """Contiguous, in host memory."""
+def _empty_like_on_host(parameter: torch.Tensor) -> torch.Tensor:
+    """Returns an empty contiguous host tensor with the parameter's shape and dtype."""
     return torch.empty(parameter.shape, dtype=parameter.dtype)

@@ -1,6 +1,6 @@
-"""Gives newcomers what they ask for, while training goes on: a copy of the state at one step, and the steps since.
+"""Serves newcomers while training goes on: a copy of the state at one step, and the steps since.
 
-They call the "state" service of each member (control/requests.py). docs/wire.md has the replies.
+Newcomers call the "state" service of each member (control/requests.py). docs/wire.md describes the replies.
 """
 
 import json
@@ -27,15 +27,18 @@ Shapes = dict[str, tuple[tuple[int, ...], torch.dtype]]  # of tensors, by name
 
 @dataclass(frozen=True)
 class Image:
-    """What things have at one step: their state without its tensors, and these, by names that begin with that of the
-    thing, "model.0.weight". common: what all members have the same."""
+    """The state of all objects at one step.
+
+    trees: each object's state, pickled without its tensors. common: the tensors that are the same on all members.
+    others: the remaining tensors. A tensor's name begins with that of its object: "model.0.weight".
+    """
 
     trees: dict[str, bytes]
     common: dict[str, torch.Tensor]
     others: dict[str, torch.Tensor]
 
     def outline(self) -> tuple[dict[str, bytes], Shapes, Shapes]:
-        """Its fields without the contents of the tensors."""
+        """Returns the fields with shapes and dtypes in place of the tensors."""
         return self.trees, shapes_of(self.common), shapes_of(self.others)
 
 
@@ -44,10 +47,10 @@ def shapes_of(tensors: dict[str, torch.Tensor]) -> Shapes:
 
 
 class StateSource:
-    """Of one member, with a thread for each newcomer. Its address is where newcomers call.
+    """One member's server of the state. It listens at `address`, and has a thread for each newcomer.
 
-    image: is copied. optimizer: the only one that changes what is common, if there is one. steps: its log.
-    members: that have a source each. join_server: whose host and key it has.
+    image: the state, which is copied. optimizer: the only one that changes the common tensors, if there is one. steps:
+    that optimizer's log. members: those that have a source each. join_server: supplies the host and the key.
     """
 
     def __init__(
@@ -69,7 +72,7 @@ class StateSource:
         self._others = Pieces(Staging().copy(image.others).values())
         self._connections: list[Connection] = []
         self._closed = False
-        self._listener = Listener(join_server.new_place(), "state", join_server.key, self._begin)
+        self._listener = Listener(join_server.new_place(), "state", join_server.key, self._on_connection)
         self.address = join_server.addresses_of(self._listener)
 
     def close(self) -> None:
@@ -84,8 +87,9 @@ class StateSource:
             with suppress(OSError):
                 connection.socket.shutdown(socket.SHUT_RDWR)  # which wakes its thread
 
-    def _begin(self, connection: Connection, request: str, body: bytes) -> None:
-        """The control server's thread must not wait for long transfers."""
+    def _on_connection(self, connection: Connection, request: str, body: bytes) -> None:
+        """Hands a new connection to its own thread, since the control server's thread must not wait for long
+        transfers."""
         self._listener.release(connection)
         connection.record("state transfer", request=request)
         self._connections.append(connection)
@@ -97,12 +101,12 @@ class StateSource:
                 while not self._closed:
                     self._answer(connection, request, int(body or 0))
                     request, body = connection.parse(connection.receive(self._timeout))
-            except (OSError, ValueError, LookupError) as strange:
-                if not self._closed and not isinstance(strange, ConnectionResetError):
-                    log.info("a joining rank's connection to %s has ended: %s", self.address, strange)
+            except (OSError, ValueError, LookupError) as error:
+                if not self._closed and not isinstance(error, ConnectionResetError):
+                    log.info("a joining rank's connection to %s has ended: %s", self.address, error)
 
     def _answer(self, connection: Connection, request: str, number: int) -> None:
-        """Raises LookupError for what there is not."""
+        """Sends the reply to one request. Raises LookupError if the requested item does not exist."""
         if request == "outline":
             trees, *shapes = self._outline
             for message in (json.dumps([list(trees), *shapes], default=str).encode(), *trees.values()):

@@ -1,5 +1,4 @@
-"""The steps that an optimizer takes, written down so that another one can take them later, as from a database's
-write-ahead log."""
+"""Logs an optimizer's steps so that another optimizer can replay them, like a database's write-ahead log."""
 
 import copy
 import threading
@@ -17,8 +16,11 @@ from .pieces import bytes_of
 
 @dataclass(frozen=True)
 class Step:
-    """options: of each parameter group. has: whether each parameter had a gradient. share: this rank's part of all
-    gradients, each as pack() gives it."""
+    """One logged step.
+
+    options: those of each parameter group. has: whether each parameter had a gradient. share: this rank's part of all
+    gradients, each packed by pack().
+    """
 
     options: list[dict[str, Any]]
     has: list[bool]
@@ -26,54 +28,57 @@ class Step:
 
 
 class StepLog:
-    """Of an optimizer whose gradients are the same on `ranks` ranks, each of which keeps its share of them.
+    """Logs the steps of an optimizer whose gradients are the same on `ranks` ranks. Each rank keeps its share of them.
 
-    most_bytes: to keep; a log that would be longer is given up, and so is that of a closure.
+    most_bytes: the limit of the log's size. The log is discarded if it would exceed that, or if a step has a closure.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, rank: int, ranks: int, most_bytes: int) -> None:
-        self._rank, self._ranks, self._left = rank, ranks, most_bytes
+        self._rank, self._ranks, self._bytes_left = rank, ranks, most_bytes
         self._steps: list[Step] | None = []
         self._lock = threading.Lock()
-        self._handle = optimizer.register_step_pre_hook(self._note)
+        self._handle = optimizer.register_step_pre_hook(self._record_step)
 
     def step(self, number: int) -> Step | None:
-        """None if it has not been taken yet. Raises LookupError if the log was given up."""
+        """Returns step `number`, or None if it has not been taken yet. Raises LookupError if the log was discarded."""
         with self._lock:
             if self._steps is None:
                 raise LookupError("the step log was discarded")
             return self._steps[number] if number < len(self._steps) else None
 
     def close(self) -> None:
-        """Lets go of the steps, and of the optimizer. Not during a step: torch is going through its hooks then."""
+        """Discards the log and removes the hook. It must not be called during a step, when torch iterates over its
+        hooks."""
         self._handle.remove()
-        self._give_up()
+        self._discard()
 
-    def _give_up(self) -> None:
+    def _discard(self) -> None:
         with self._lock:
             self._steps = None
 
     @torch.no_grad()
-    def _note(self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]) -> None:
+    def _record_step(
+        self, optimizer: torch.optim.Optimizer, arguments: tuple[Any, ...], keywords: dict[str, Any]
+    ) -> None:
         if self._steps is None:
             return
         gradients = [p.grad for p in parameters_of(optimizer)]
-        mine = [pack(part) for part in share_of([g for g in gradients if g is not None], self._rank, self._ranks)]
-        self._left -= sum(part.nbytes for part in mine)
-        if self._left < 0 or len(arguments) > 1 or named.get("closure"):
-            self._give_up()
+        share = [pack(part) for part in share_of([g for g in gradients if g is not None], self._rank, self._ranks)]
+        self._bytes_left -= sum(part.nbytes for part in share)
+        if self._bytes_left < 0 or len(arguments) > 1 or keywords.get("closure"):
+            self._discard()
             return
         options = [
             {name: copy.deepcopy(v) for name, v in g.items() if name != "params"} for g in optimizer.param_groups
         ]
-        step = Step(options, [g is not None for g in gradients], mine)
+        step = Step(options, [g is not None for g in gradients], share)
         with self._lock:
             self._steps.append(step)
 
 
 def pack(gradient: torch.Tensor) -> np.ndarray:
-    """A copy of a flat tensor, uint8[bytes]. Where most elements are zero, as after top-k, it is shorter than the
-    tensor: the positions of the others, and their bits."""
+    """Returns a copy of a flat tensor as uint8[bytes]. If most elements are zero, as after top-k, the copy is sparse
+    and shorter than the tensor: it holds the positions and bits of the nonzero elements."""
     words = _words(gradient.cpu().contiguous())
     nonzero, entry = words != 0, _entry(words)
     if 2 * np.count_nonzero(nonzero) * entry.itemsize >= words.nbytes:
@@ -104,23 +109,23 @@ def _entry(words: np.ndarray) -> np.dtype:
 
 
 def share_of(tensors: Sequence[torch.Tensor], rank: int, ranks: int) -> list[torch.Tensor]:
-    """Views of this rank's part of their elements: as many as any other's, but for one."""
-    mine = by_index(sum(tensor.numel() for tensor in tensors), ranks)[rank]
-    at, parts = 0, []
+    """Returns views of this rank's part of the tensors' elements. The ranks' parts differ by at most one element."""
+    own_range = by_index(sum(tensor.numel() for tensor in tensors), ranks)[rank]
+    offset, parts = 0, []
     for tensor in tensors:
-        first, last = max(mine.start - at, 0), min(mine.stop - at, tensor.numel())
+        first, last = max(own_range.start - offset, 0), min(own_range.stop - offset, tensor.numel())
         if first < last:
             parts.append(tensor.reshape(-1)[first:last])
-        at += tensor.numel()
+        offset += tensor.numel()
     return parts
 
 
 def take_step(
     optimizer: torch.optim.Optimizer, options: Iterable[dict[str, Any]], gradients: Sequence[torch.Tensor | None]
 ) -> None:
-    """What the optimizer of the log did, done by another one, which has no gradients afterwards."""
-    for group, its in zip(optimizer.param_groups, options, strict=True):
-        group.update(its)
+    """Replays one logged step on `optimizer`, and then clears its gradients."""
+    for group, group_options in zip(optimizer.param_groups, options, strict=True):
+        group.update(group_options)
     parameters = parameters_of(optimizer)
     for parameter, gradient in zip(parameters, gradients, strict=True):
         parameter.grad = None if gradient is None else gradient.to(parameter.device)

@@ -10,13 +10,13 @@ from ...runtime.probes.tournament import tournament
 
 
 def side_by_side(tournaments: Iterable[Iterable[list[Pair]]]) -> Iterator[list[Pair]]:
-    """Those of groups that have no rank in common, at the same time."""
+    """Merges the rounds of tournaments that have no rank in common, so that they run at the same time."""
     for rounds in zip_longest(*tournaments, fillvalue=()):
         yield [pair for pairs in rounds for pair in pairs]
 
 
 def measure(comm: Communicator, rounds: Iterable[list[Pair]], effort: Effort) -> list[Link]:
-    """The links of all pairs, in order, the same on all ranks. Collective."""
+    """Measures the links of all pairs, and returns them sorted, the same on all ranks. Collective."""
     found = []
     for pairs in rounds:
         comm.barrier()

@@ -1,4 +1,4 @@
-"""Which links are slow beside the others, and whether it is the link or one of its ends."""
+"""Finds links that are slow compared with the others, and tells whether the link or one of its ends is the cause."""
 
 import math
 from collections.abc import Callable, Collection, Hashable, Mapping
@@ -10,12 +10,13 @@ from ...base.quantities import in_mbit
 from .links import Link, Pair
 from .outliers import usual_speed
 
-SHORT = 100e-6  # seconds: no latency below it is worth a word
-LATE = 3.0  # times the median
+SHORT = 100e-6  # seconds: lower latencies are never reported
+LATE = 3.0  # A latency is reported if it exceeds this many times the median.
 
 
 class OddLink(NamedTuple):
-    """A sentence that names it with its evidence, and the pairs of ranks that it was seen on."""
+    """An outlier among links: a sentence that names it with the evidence, and the pairs of ranks that it was seen
+    on."""
 
     sentence: str
     pairs: frozenset[Pair]
@@ -24,19 +25,19 @@ class OddLink(NamedTuple):
 def degraded_links(
     before: Collection[Link], now: Collection[Link], factor: float, name: Callable[[int], str]
 ) -> list[str]:
-    """A sentence for each link that carries less than `factor` of what it carried before, or takes much longer.
+    """Returns a sentence for each link that has less than `factor` of its earlier bandwidth, or a much higher latency.
 
-    before, now: the same links. Where all links of a rank have become slow one way, that is one sentence.
+    before, now: measurements of the same links. A rank whose links are all slow in one direction gets one sentence.
     """
     old, new = rates_of(before), rates_of(now)
-    slow = {way for way, rate in new.items() if rate < factor * old[way]}
+    slow = {direction for direction, rate in new.items() if rate < factor * old[direction]}
     found = []
     for end, verb in ((0, "sends"), (1, "receives")):
-        for rank in sorted({way[end] for way in slow}):
-            own = {way for way in new if way[end] == rank}
+        for rank in sorted({direction[end] for direction in slow}):
+            own = {direction for direction in new if direction[end] == rank}
             if len(own) > 1 and own <= slow:
                 slow -= own
-                most, was = max(new[way] for way in own), max(old[way] for way in own)
+                most, was = max(new[direction] for direction in own), max(old[direction] for direction in own)
                 found.append(f"{name(rank)} {verb} {_rate(most)} at most, down from {_rate(was)} at the beginning")
     for a, b in sorted(slow):
         carried = f"{_rate(new[a, b])}, down from {_rate(old[a, b])} at the beginning"
@@ -49,64 +50,65 @@ def degraded_links(
 
 
 def rates_of(links: Collection[Link]) -> dict[Pair, float]:
-    """Bytes a second from a to b, by (a, b), both ways."""
+    """Returns the bytes per second from a to b by (a, b), for both directions of each link."""
     return {(link.a, link.b): link.there for link in links} | {(link.b, link.a): link.back for link in links}
 
 
 def odd_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """The slow_links(), and those of the others whose messages take much longer than the median."""
+    """Returns the slow_links(), and the other links whose latency is far above the median."""
     found = slow_links(links, factor, name)
     known = frozenset(chain.from_iterable(each.pairs for each in found))
-    quick = {(link.a, link.b): 1 / max(link.latency, SHORT) for link in links}
-    nearest = _best_by_end(quick | {(b, a): speed for (a, b), speed in quick.items()}, 0)
+    inverse_latencies = {(link.a, link.b): 1 / max(link.latency, SHORT) for link in links}
+    nearest = _best_by_end(inverse_latencies | {(b, a): speed for (a, b), speed in inverse_latencies.items()}, 0)
     far = below(nearest, 1 / LATE)
-    for rank, (speed, middle) in far.items():
+    for rank, (speed, median) in far.items():
         if not (pairs := _pairs_with(links, rank)) <= known:
-            took = f"{_ms(1 / speed)} at least, where the median is {_ms(1 / middle)}"
+            took = f"{_ms(1 / speed)} at least, where the median is {_ms(1 / median)}"
             found.append(OddLink(f"messages of {name(rank)} take {took}", pairs))
-    rest = {pair: speed for pair, speed in quick.items() if far.keys().isdisjoint(pair)}
-    for (a, b), (speed, middle) in below(rest, 1 / LATE).items():
+    rest = {pair: speed for pair, speed in inverse_latencies.items() if far.keys().isdisjoint(pair)}
+    for (a, b), (speed, median) in below(rest, 1 / LATE).items():
         if (a, b) not in known:
-            took = f"{_ms(1 / speed)}, the median is {_ms(1 / middle)}"
+            took = f"{_ms(1 / speed)}, the median is {_ms(1 / median)}"
             found.append(OddLink(f"messages between {name(a)} and {name(b)} take {took}", frozenset({(a, b)})))
     return found
 
 
 def slow_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """The ranks that send or receive less than `factor` of what the others could, and then single slow directions.
+    """Returns the ranks that send or receive at less than `factor` of the others' rate, then single slow directions.
 
-    name: of a rank, or of its host.
+    name: returns the name of a rank, or of its host.
     """
     found, rates = [], rates_of(links)
-    # An end is as fast as its best link: one bad link makes no bad end, and a bad end makes no bad links.
+    # A rank is rated by its best link, so one slow link does not blame a rank, and a slow rank does not blame its
+    # links.
     sent, received = _best_by_end(rates, 0), _best_by_end(rates, 1)
     senders, receivers = _slow_ends(sent, received, factor), _slow_ends(received, sent, factor)
     for verb, ends, others in (("sends", senders, "receive"), ("receives", receivers, "send")):
-        for rank, (rate, theirs) in sorted(ends.items()):
-            part = f"{rate / theirs:.2g} of what others {others} ({_rate(theirs)})"
+        for rank, (rate, reference) in sorted(ends.items()):
+            part = f"{rate / reference:.2g} of what others {others} ({_rate(reference)})"
             found.append(OddLink(f"{name(rank)} {verb} {_rate(rate)} at most, {part}", _pairs_with(links, rank)))
     rest = {(a, b): rate for (a, b), rate in rates.items() if a not in senders and b not in receivers}
     usual = "the reverse direction" if len(links) == 1 else "the median"
     if senders or receivers:
         usual += " of the other links"
-    for (a, b), (rate, middle) in below(rest, factor).items():
-        carries = f"carries {_rate(rate)}, {rate / middle:.2g} of {usual} ({_rate(middle)})"
+    for (a, b), (rate, median) in below(rest, factor).items():
+        carries = f"carries {_rate(rate)}, {rate / median:.2g} of {usual} ({_rate(median)})"
         found.append(OddLink(f"the link from {name(a)} to {name(b)} {carries}", frozenset({(min(a, b), max(a, b))})))
     return found
 
 
 def _best_by_end(speeds: Mapping[Pair, float], end: int) -> dict[int, float]:
-    """The best speed of each rank that sends (end 0) or receives (end 1)."""
+    """Returns the best speed of each rank as a sender (end 0) or as a receiver (end 1)."""
     best: dict[int, float] = {}
-    for way, speed in speeds.items():
-        best[way[end]] = max(best.get(way[end], 0.0), speed)
+    for direction, speed in speeds.items():
+        best[direction[end]] = max(best.get(direction[end], 0.0), speed)
     return best
 
 
 def _slow_ends(
     ends: Mapping[int, float], opposite: Mapping[int, float], factor: float
 ) -> dict[int, tuple[float, float]]:
-    """The slow ones among senders, given the receivers, or the reverse. Each has its rate, and what the others reach.
+    """Returns the slow senders given the receivers, or the reverse, each with its rate and the rate that others reach.
 
     A sender is slow only if others receive faster from somebody else, since a link is as slow as its slower end. A
     quarter of them must do so: then most hosts may be slow, but one fast pair in a cluster accuses nobody.
@@ -115,9 +117,9 @@ def _slow_ends(
         return {}
     quarter, slow = math.ceil((len(ends) - 1) / 4), {}
     for rank, rate in ends.items():
-        theirs = nlargest(quarter, (speed for other, speed in opposite.items() if other != rank))[-1]
-        if rate < factor * theirs:
-            slow[rank] = rate, theirs
+        reference = nlargest(quarter, (speed for other, speed in opposite.items() if other != rank))[-1]
+        if rate < factor * reference:
+            slow[rank] = rate, reference
     return slow
 
 
@@ -126,7 +128,7 @@ def _pairs_with(links: Collection[Link], rank: int) -> frozenset[Pair]:
 
 
 def below[K: Hashable](speeds: Mapping[K, float], factor: float) -> dict[K, tuple[float, float]]:
-    """Those that are odd, each with its speed and the median."""
+    """Returns the outliers among `speeds` that are below `factor` of the median, each with its speed and the median."""
     if not speeds:
         return {}
     usual = usual_speed(speeds.values())

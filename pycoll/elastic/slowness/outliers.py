@@ -1,16 +1,16 @@
-"""Which of several measurements of the same thing is odd: by median and MAD, and by a factor that matters."""
+"""Detects outliers among measurements: they are far from the median both in MADs and by a given factor."""
 
 import statistics
 from collections.abc import Collection
 from dataclasses import dataclass
 
-MADS = 3.0  # median absolute deviations from the median, beyond which a measurement is odd
-NOISE = 0.05  # of the median: what repeated measurements differ by where all else is equal
+MADS = 3.0  # median absolute deviations from the median, beyond which a measurement is an outlier
+NOISE = 0.05  # fraction of the median by which repeated measurements differ under equal conditions
 
 
 @dataclass(frozen=True)
 class Usual:
-    """What most have. Without a unit, or rather with that of what was measured.
+    """The typical value and spread of some measurements, in their unit.
 
     middle: the median. spread: the median absolute deviation from it (MAD), or the noise of measuring if that is more.
     """
@@ -19,16 +19,17 @@ class Usual:
     spread: float
 
     def is_below(self, speed: float, factor: float) -> bool:
-        """True if a speed is far out, and also below `factor` of the median, so that somebody would notice."""
+        """Whether a speed is an outlier, and also below `factor` of the median, so that it matters in practice."""
         return speed < factor * self.middle and self.middle - speed > MADS * self.spread
 
     def is_above(self, seconds: float, factor: float) -> bool:
-        """The same of durations, of which the longer one is the worse."""
+        """Whether a duration is an outlier, and also above `factor` times the median."""
         return seconds > factor * self.middle and seconds - self.middle > MADS * self.spread
 
 
 def usual_speed(speeds: Collection[float]) -> Usual:
-    """Of two middle ones the better is the median: of two ranks the slow one is odd, and so is a slow half."""
+    """Returns the median and spread of speeds. It takes the high median, so that the slower of two ranks is an outlier,
+    and so is a slow half."""
     return _usual(statistics.median_high(speeds), speeds)
 
 

@@ -1,7 +1,7 @@
-"""Whom the others wait for: a rank's own time a step beside theirs, and what communication takes beside what it took.
+"""Detects stragglers by comparing the ranks' busy time per step, and slow communication by comparing it with its past.
 
-In synchronous training all ranks' steps take equally long. Who is slow is busy for most of it, and waits least.
-Nothing here communicates: ranks that are shown the same come to the same.
+In synchronous training all ranks' steps take equally long. A straggler is busy for most of a step, and waits least.
+Nothing here communicates: ranks with the same input reach the same result.
 """
 
 import math
@@ -12,16 +12,20 @@ from typing import NamedTuple
 
 from .outliers import Usual, usual_seconds
 
-SLOW, WELL = 1.25, 1.1  # times the median: beyond the first a rank is named, within the second it has recovered
-SLOW_LINKS, WELL_LINKS = 1.5, 1.2  # the same of what communication takes
-MATTERS = 0.05  # of a step: less is not worth a word
-WINDOWS, SECONDS = 2, 1.0  # that something must last before it is said: another program's moment is not worth it
-MEMORY, LEAST_MEMORY = 50, 5  # windows that communication is compared with
+SLOW, RECOVERED = 1.25, 1.1  # times the median: a rank is slow above the first, and has recovered below the second
+SLOW_LINKS, RECOVERED_LINKS = 1.5, 1.2  # the same thresholds for the time of communication
+MIN_EXCESS = 0.05  # fraction of a step: a smaller delay is not reported
+# A change is reported only after it has lasted this long, so that another program's short burst is ignored.
+WINDOWS, SECONDS = 2, 1.0
+HISTORY, MIN_HISTORY = 50, 5  # earlier windows that the time of communication is compared with
 
 
 class Window(NamedTuple):
-    """Seconds a step of one rank. busy: the median, and mad its median absolute deviation, of what the rank did by
-    itself. waiting: the mean of what it waited for others, and for data on their way."""
+    """One rank's seconds per step over a window of steps.
+
+    busy, mad: the median and the median absolute deviation of the time that it worked by itself. waiting: the mean time
+    that it waited for other ranks and for data in transit.
+    """
 
     busy: float
     mad: float
@@ -29,7 +33,10 @@ class Window(NamedTuple):
 
 
 class Slowness(NamedTuple):
-    """What a callback is given. rank: who, or None: links. slow: False where that is over. evidence: a sentence."""
+    """A slowdown or a recovery, as passed to the callback of a SlownessWatch.
+
+    rank: the rank concerned, or None for links. slow: False for a recovery. evidence: a sentence with the figures.
+    """
 
     rank: int | None
     slow: bool
@@ -37,14 +44,15 @@ class Slowness(NamedTuple):
 
 
 class Verdict:
-    """Slow or not. Changes once the contrary has been seen in several windows in a row, and for a while."""
+    """A slow-or-not flag with hysteresis. It flips only after several windows in a row, and a minimum time,
+    disagree."""
 
     def __init__(self) -> None:
         self.slow = False
         self._windows, self._seconds = 0, 0.0
 
     def changes(self, slow: bool, seconds: float) -> bool:
-        """seconds: that the window lasted."""
+        """Adds the result of a window that lasted `seconds`, and returns whether the verdict has flipped."""
         if slow == self.slow:
             self._windows, self._seconds = 0, 0.0
             return False
@@ -56,23 +64,23 @@ class Verdict:
 
 
 class SlowRanks:
-    """Compares the ranks after each window. steps: of a window. names: of the ranks, for sentences."""
+    """Compares the ranks after each window. steps: the length of a window. names: the ranks' names, for messages."""
 
     def __init__(self, names: Sequence[str], steps: int) -> None:
         self._names, self._steps = names, steps
         self._verdicts = [Verdict() for _ in names]
 
     def compare(self, windows: Sequence[Window]) -> list[Slowness]:
-        """What has changed. windows: of all ranks, in order."""
-        among = usual_seconds([window.busy for window in windows])
-        # The median of n steps strays by 1.86/sqrt(n) of their MAD, where they are distributed normally.
-        strays = 1.86 / math.sqrt(self._steps) * statistics.median(window.mad for window in windows)
-        usual = Usual(among.middle, max(among.spread, strays))
+        """Returns the ranks that have become slow or have recovered. windows: one for each rank, in order."""
+        across_ranks = usual_seconds([window.busy for window in windows])
+        # The standard error of the median of n normally distributed steps is 1.86/sqrt(n) times their MAD.
+        standard_error = 1.86 / math.sqrt(self._steps) * statistics.median(window.mad for window in windows)
+        usual = Usual(across_ranks.middle, max(across_ranks.spread, standard_error))
         step = max(window.busy + window.waiting for window in windows)
         found = []
         for rank, (window, verdict) in enumerate(zip(windows, self._verdicts, strict=True)):
-            matters = window.busy - usual.middle > MATTERS * step
-            slow = matters and usual.is_above(window.busy, WELL if verdict.slow else SLOW)
+            matters = window.busy - usual.middle > MIN_EXCESS * step
+            slow = matters and usual.is_above(window.busy, RECOVERED if verdict.slow else SLOW)
             if verdict.changes(slow, step * self._steps):
                 found.append(Slowness(rank, slow, self._sentence(rank, windows, usual)))
         return found
@@ -92,24 +100,25 @@ class SlowRanks:
 
 
 class SlowLinks:
-    """Compares what communication takes with what it took before."""
+    """Compares the time of communication with that in earlier windows."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
-        self._before: deque[float] = deque(maxlen=MEMORY)
+        self._before: deque[float] = deque(maxlen=HISTORY)
         self._verdict = Verdict()
 
     def compare(self, windows: Sequence[Window]) -> Slowness | None:
-        """What has changed, if anything. Who comes last waits for data alone: that is how long they take."""
+        """Returns a slowdown or a recovery of communication, or None. The last rank to arrive waits only for data, so
+        the shortest wait is the time of communication."""
         taken = min(window.waiting for window in windows)
         step = max(window.busy + window.waiting for window in windows)
-        if len(self._before) < LEAST_MEMORY:
+        if len(self._before) < MIN_HISTORY:
             self._before.append(taken)
             return None
         usual = usual_seconds(self._before)
-        matters = taken - usual.middle > MATTERS * step
-        slow = matters and usual.is_above(taken, WELL_LINKS if self._verdict.slow else SLOW_LINKS)
-        if not slow:  # else slow links would become the usual ones
+        matters = taken - usual.middle > MIN_EXCESS * step
+        slow = matters and usual.is_above(taken, RECOVERED_LINKS if self._verdict.slow else SLOW_LINKS)
+        if not slow:  # Otherwise slow links would become the baseline.
             self._before.append(taken)
         if not self._verdict.changes(slow, step * self._steps):
             return None

@@ -1,4 +1,4 @@
-"""Measures all links for `pycoll check` and the doctor, and those that seem odd again."""
+"""Measures all links for `pycoll check` and the doctor, and measures outliers again."""
 
 import math
 from collections.abc import Callable, Collection
@@ -8,24 +8,28 @@ from ...comm import Communicator
 from .links import Effort, Link, Pair, measure
 from .odd_links import SHORT, OddLink
 
-LOOKS = 4  # at what seems odd; the best counts, since others may use the machine or the network too
-_LEAST, _MOST = 0.02, 10.0  # seconds for a round of near links, and for a look at all; many rounds take _LEAST each
-_LIMIT = 15.0  # seconds for one direction. Over a round trip of 300 ms, TCP needs several to show a rate.
-_CLOSE = 0.1  # Two measurements that differ by less show the link itself, and not other traffic.
+LOOKS = 4  # over outliers; the best result counts, since others may use the machine or the network too
+# The time of a pass over all links is divided among its rounds, but a round never gets less than the minimum.
+_MIN_ROUND_SECONDS, _MAX_PASS_SECONDS = 0.02, 10.0
+_DIRECTION_SECONDS = 15.0  # at most. Over a round trip of 300 ms, TCP needs several seconds to show a rate.
+_TOLERANCE = 0.1  # Two measurements that differ by less show the link itself, and not other traffic.
 
 Judge = Callable[[Collection[Link]], list[OddLink]]
 
 
 def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: Judge) -> tuple[list[Link], list[str]]:
-    """Each link's best figures, and sentences on what is odd, the same on all ranks. Collective.
+    """Returns each link's best figures and sentences on the outliers, the same on all ranks. Collective.
 
-    Links that seem odd are measured again, for longer, until a result repeats. seconds: for the first round, about.
+    Outliers are measured again, for longer, until a result repeats. seconds: the approximate time of the first round.
     """
     best: dict[Pair, Link] = {}
     repeated: set[Pair] = set()
     left = rounds
-    for look in range(LOOKS):
-        effort = Effort(min(seconds * 2**look, max(_LEAST, _MOST / max(1, len(left)))), _LIMIT)
+    for attempt in range(LOOKS):
+        effort = Effort(
+            min(seconds * 2**attempt, max(_MIN_ROUND_SECONDS, _MAX_PASS_SECONDS / max(1, len(left)))),
+            _DIRECTION_SECONDS,
+        )
         for link in measure(comm, left, effort):
             pair = link.a, link.b
             if pair in best and _are_close(link, best[pair]):
@@ -41,7 +45,7 @@ def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: 
 
 def _are_close(one: Link, other: Link) -> bool:
     return (
-        math.isclose(one.latency, other.latency, rel_tol=_CLOSE, abs_tol=SHORT)
-        and math.isclose(one.there, other.there, rel_tol=_CLOSE)
-        and math.isclose(one.back, other.back, rel_tol=_CLOSE)
+        math.isclose(one.latency, other.latency, rel_tol=_TOLERANCE, abs_tol=SHORT)
+        and math.isclose(one.there, other.there, rel_tol=_TOLERANCE)
+        and math.isclose(one.back, other.back, rel_tol=_TOLERANCE)
     )

@@ -21,9 +21,9 @@ from .links import Effort, Link, measure, tournament
 from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
 
-SLOW = 0.7  # of what a link carried at the beginning: one that has degraded
+SLOW = 0.7  # A link has degraded if it has less than this fraction of its initial bandwidth.
 _LEAST_BUSY = 1e-6  # seconds; the blocking calls of several threads may add up to more than the step
-LOOKING = 1.0  # seconds, about, for a look at all links between hosts
+SURVEY_SECONDS = 1.0  # approximate time for measuring all links between hosts
 
 
 class SlownessWatch:
@@ -79,18 +79,18 @@ class SlownessWatch:
         with agreement(comm, "SlownessWatch") as facts:
             facts["window"] = self._steps = check_whole("SlownessWatch", "window", window, 3)
             facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
-            parameters = [] if optimizer is None else _watched(optimizer)
-            # Whose communicator changes when ranks are lost, if they go on then.
+            parameters = [] if optimizer is None else _watched_parameters(optimizer)
+            # The optimizer, if it survives lost ranks: the watch then follows its communicator.
             self._continuing = optimizer if _continues(optimizer) else None
             if on_slow == "evict" and not self._continuing:
                 raise InvalidArgument(
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\""
                 )
         self._evicts, self._callback = on_slow == "evict", callback
-        self._begin_with(comm.dup())
+        self._reset_for(comm.dup())
         self._busy: list[float] = []  # seconds, by step of this window
         self._waits: list[float] = []
-        self._waited = 0.0  # in this step
+        self._waited_seconds = 0.0  # in this step
         self._begin: float | None = None  # of this step; None before the first one
         self._arrived: float | None = None  # when the last gradient came
         self._first: Any = None  # The parameter that got this step's first gradient.
@@ -99,7 +99,7 @@ class SlownessWatch:
         if optimizer is not None:
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
 
-    def _begin_with(self, comm: Communicator) -> None:
+    def _reset_for(self, comm: Communicator) -> None:
         """Compares these ranks from now on, over a communicator that nobody else uses."""
         self._comm, self._members = comm, comm.members
         self._hosts = comm.hosts
@@ -112,26 +112,26 @@ class SlownessWatch:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
-        self._waited += self._take_blocked()
+        self._waited_seconds += self._take_blocked()
         begin = time.perf_counter()
         try:
             yield
         finally:
-            self._waited += time.perf_counter() - begin
+            self._waited_seconds += time.perf_counter() - begin
             self._take_blocked()
 
     def step(self) -> None:
         """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
-        self._waited += self._take_blocked()
+        self._waited_seconds += self._take_blocked()
         now = time.perf_counter()
-        if self._begin is not None:  # what came before the first one is no step
-            self._busy.append(max(now - self._begin - self._waited, _LEAST_BUSY))
-            self._waits.append(self._waited)
+        if self._begin is not None:  # The time before the first call is not a step.
+            self._busy.append(max(now - self._begin - self._waited_seconds, _LEAST_BUSY))
+            self._waits.append(self._waited_seconds)
         if len(self._busy) == self._steps or self._has_newcomers():
             self._compare_or_regroup()
             self._take_blocked()
             now = time.perf_counter()
-        self._begin, self._waited = now, 0.0
+        self._begin, self._waited_seconds = now, 0.0
 
     def close(self) -> None:
         """Stops monitoring. Idempotent; collective in the same way as closing a communicator."""
@@ -143,31 +143,33 @@ class SlownessWatch:
     # Inside.
 
     def _take_blocked(self) -> float:
-        """Seconds that this rank was blocked in pycoll's operations since the last call."""
+        """Returns the seconds that this rank was blocked in pycoll's operations since the last call."""
         before, self._blocked = self._blocked, self._journal.sums()["exposed"]
         return (self._blocked - before) / 1e9
 
     def _on_gradient(self, parameter: Any) -> None:
         if self._first is None or parameter is self._first:  # A backward pass begins.
             self._first = parameter
-            self._waited += self._take_blocked()
+            self._waited_seconds += self._take_blocked()
         self._arrived = time.perf_counter()
 
     def _on_step(self, *_: object) -> None:
-        """Gradients are averages: all ranks have met."""
+        """Ends the step from the optimizer's pre-hook, when gradients have been averaged and so all ranks have
+        arrived."""
         if self._arrived is not None:
-            self._waited += time.perf_counter() - self._arrived
+            self._waited_seconds += time.perf_counter() - self._arrived
             self._arrived = self._first = None
             self._take_blocked()
         self.step()
 
     def _has_newcomers(self) -> bool:
-        """Their windows are out of step, so all begin anew at once."""
+        """Whether ranks have joined. Their windows are not aligned with the others', so all ranks start a new one."""
         comm = follower_of(self._continuing).comm() if self._continuing else self._comm
         return not set(comm.members) <= set(self._members)
 
     def _compare_or_regroup(self) -> None:
-        """The optimizer sees to it that all ranks have the same communicator when they come here."""
+        """Ends a window, and follows any change of members. The optimizer ensures that all ranks have the same
+        communicator at this point."""
         if not self._continuing:
             self._compare()
             return
@@ -176,11 +178,11 @@ class SlownessWatch:
             if comm.members != self._members:
                 self._comm.close()
                 own = comm.dup()
-                confirm(comm)  # else some would try again at the next step, and others not
-                self._begin_with(own)
+                confirm(comm)  # Otherwise only some ranks would retry at the next step.
+                self._reset_for(own)
             if not newcomers:
                 self._compare()
-        except LOSSES as loss:  # which the optimizer will hear of in its next step
+        except LOSSES as loss:  # The optimizer will detect the loss in its next step.
             log.info("SlownessWatch: %s", loss)
         self._busy.clear()
         self._waits.clear()
@@ -188,12 +190,12 @@ class SlownessWatch:
     def _compare(self) -> None:
         busy = statistics.median(self._busy)
         mad = statistics.median(abs(seconds - busy) for seconds in self._busy)
-        mine = np.array([busy, mad, statistics.fmean(self._waits)])
+        own_window = np.array([busy, mad, statistics.fmean(self._waits)])
         self._busy.clear()
         self._waits.clear()
         if self._comm.size == 1:
             return
-        windows = [Window(*row) for row in self._comm.allgather(mine).reshape(-1, 3).tolist()]
+        windows = [Window(*row) for row in self._comm.allgather(own_window).reshape(-1, 3).tolist()]
         if not any(window.waiting for window in windows):
             raise InvalidArgument(
                 "SlownessWatch: no rank has reported its waiting time: pass the optimizer, or wrap the collectives "
@@ -203,7 +205,7 @@ class SlownessWatch:
         if self._rounds and (links := self._links.compare(windows)):
             blamed = self._degraded() if links.slow else []
             if links.slow and not blamed:
-                self._links = SlowLinks(self._steps)  # this is the usual from now on
+                self._links = SlowLinks(self._steps)  # The current time of communication becomes the baseline.
             else:
                 changed.append(links._replace(evidence="; ".join([links.evidence, *blamed])))
         for each in changed:
@@ -212,14 +214,14 @@ class SlownessWatch:
             if self._callback:
                 self._callback(each)
             if self._evicts and each.slow and each.rank == self._comm.rank:
-                left_out = Error(f"SlownessWatch: this rank was evicted because {each.evidence}")
-                announce(follower_of(self._continuing).comm(), left_out)
-                raise left_out
+                eviction = Error(f"SlownessWatch: this rank was evicted because {each.evidence}")
+                announce(follower_of(self._continuing).comm(), eviction)
+                raise eviction
 
     def _degraded(self) -> list[str]:
-        """Sentences on links that carry less than at the beginning. Collective: all ranks have seen the same.
+        """Returns sentences on the links that have less bandwidth than at the beginning. Collective.
 
-        None where communication is slow for another reason: ranks that want the same core, or longer messages.
+        The list is empty if communication is slow for another reason, such as ranks sharing a core, or longer messages.
         """
         found: list[str] = []
         best: list[Link] = []
@@ -232,11 +234,13 @@ class SlownessWatch:
         return found
 
     def _measure(self) -> list[Link]:
-        return measure(self._comm, self._rounds, Effort(min(0.1, LOOKING / max(1, len(self._rounds))), limit=0.5))
+        return measure(
+            self._comm, self._rounds, Effort(min(0.1, SURVEY_SECONDS / max(1, len(self._rounds))), limit=0.5)
+        )
 
 
 def _continues(optimizer: Any) -> bool:
-    """Whether it averages gradients in every step, and survives losses."""
+    """Whether the optimizer averages gradients in every step, and survives lost ranks."""
     if not getattr(optimizer, "goes_on", False):
         return False
     from ...optim.data_parallel import DataParallelOptimizer  # Without an optimizer the watch needs no torch.
@@ -244,8 +248,8 @@ def _continues(optimizer: Any) -> bool:
     return isinstance(optimizer, DataParallelOptimizer)
 
 
-def _watched(optimizer: Any) -> list[Any]:
-    """The parameters whose gradients tell when a rank has come."""
+def _watched_parameters(optimizer: Any) -> list[Any]:
+    """Returns the parameters whose gradients mark the end of a rank's computation."""
     if not hasattr(optimizer, "register_step_pre_hook"):
         raise InvalidArgument(f"SlownessWatch: got optimizer {optimizer!r}, wanted a torch optimizer")
     trained = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]

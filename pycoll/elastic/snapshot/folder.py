@@ -1,5 +1,5 @@
-"""A folder of snapshots, on a disk or in a machine's memory. Each snapshot is a folder in it, which has its name only
-once it is complete."""
+"""A folder of snapshots, on a disk or in a machine's memory. Each snapshot is a subfolder, which gets its final name
+only once it is complete."""
 
 import errno
 import fcntl
@@ -20,15 +20,15 @@ from ...runtime.messages.agreement import agreement, describe
 from ...runtime.security.data_keys import Keys, WrongKey
 from .manifest import MANIFEST, Manifest, NewerSnapshot
 
-UNFINISHED = ".unfinished"  # behind the name of a snapshot that is being written, or removed
+UNFINISHED = ".unfinished"  # suffix of a snapshot that is being written or removed
 NOT_FINITE = "not-finite"  # an empty file in a snapshot whose weights have NaN or infinity
-_LOCK = ".lock"  # in such a folder; the process that writes or removes it holds the lock
+_LOCK = ".lock"  # a file in an unfinished snapshot, locked by the process that writes or removes it
 _ABANDONED_SECONDS = 24 * 3600  # without a change, on a file system that has no locks
 _NAME = re.compile(r"\d{6,}-step-\d+")
 
 
 def snapshots_in(folder: Path) -> dict[str, Path]:
-    """Where each is that is complete, being written, or was left unfinished; by name, the oldest first."""
+    """Returns the path of each snapshot by name, oldest first, whether complete, being written, or left unfinished."""
     try:
         with os.scandir(folder) as entries:
             names = sorted((entry.name for entry in entries if entry.is_dir()), reverse=True)
@@ -39,24 +39,24 @@ def snapshots_in(folder: Path) -> dict[str, Path]:
 
 
 def complete_in(folder: Path) -> list[str]:
-    """The names of those that are complete, the oldest first."""
+    """Returns the names of the complete snapshots, oldest first."""
     return [name for name, path in snapshots_in(folder).items() if path.name == name]
 
 
 def not_finite_in(folder: Path) -> list[str]:
-    """The names of those whose weights are not finite."""
+    """Returns the names of the snapshots whose weights are not finite."""
     return [name for name, path in snapshots_in(folder).items() if os.path.exists(path / NOT_FINITE)]  # noqa: PTH110
 
 
 class Folder:
-    """What the ranks that see it do there to write snapshots. Construction is collective, and finds out who they are.
+    """A folder that snapshots are written to. Construction is collective, and finds out which ranks share the folder.
 
-    The lowest of them makes, names and removes snapshots, so that nobody does so twice; each writes its own files.
+    The lowest of these ranks leads: it alone creates, renames and removes snapshots. Each writes its own files.
 
     Args:
         comm: all ranks.
-        path: the folder, on this rank's machine. Made if the one that it is in exists.
-        keep: how many of a run's newest snapshots it has, and how many of the newest good ones.
+        path: the folder, on this rank's machine. It is created if its parent exists.
+        keep: how many of a run's newest snapshots are kept, and how many of the newest good ones.
         private: the folder must be this user's, and others cannot look into it.
         keys: those of the training. A snapshot that they do not open is never removed.
 
@@ -69,32 +69,33 @@ class Folder:
     ) -> None:
         self.path, self._keep, self.keys = path, keep, keys or Keys("Snapshot")
         self._lock: IO[bytes] | None = None  # of the snapshot that this rank has begun
-        self._foreign: set[str] = set()  # that a warning has named
+        self._foreign: set[str] = set()  # snapshots that have been named in a warning
         token = comm.broadcast_object(os.urandom(8).hex())
-        own = path / f".rank{comm.rank}-{token}"
+        marker = path / f".rank{comm.rank}-{token}"
         with agreement(comm, "Snapshot"):
             try:
                 path.mkdir(mode=0o700 if private else 0o777, exist_ok=True)
                 if private and path.stat().st_uid != os.getuid():
                     raise PermissionError(errno.EACCES, "it belongs to another user")
-                own.touch()
+                marker.touch()
             except OSError as error:
                 raise InvalidArgument(
                     f"Snapshot: rank {comm.rank} cannot write to the directory {path}: {error.strerror}"
                 ) from error
-        # Whoever sees this rank's file sees its folder: there may be one for all nodes, or one on each.
+        # Ranks that see each other's marker files share the folder: there may be one for all nodes, or one on each.
         self.ranks = [rank for rank in range(comm.size) if (path / f".rank{rank}-{token}").exists()]
         self.leads = comm.rank == self.ranks[0]
         comm.barrier()
-        own.unlink(missing_ok=True)
+        marker.unlink(missing_ok=True)
 
     def unfinished(self, name: str) -> Path:
-        """Where a snapshot is written."""
+        """Returns the path at which a snapshot is written."""
         return self.path / (name + UNFINISHED)
 
     def begin(self, name: str) -> None:
-        """Makes a place for a new snapshot, which no other process removes until end(). For the rank that leads."""
-        deadline = time.monotonic() + 1  # another writer may be looking whether it is abandoned
+        """Creates and locks a new snapshot's folder, so that no other process removes it until end(). Only the leading
+        rank calls this."""
+        deadline = time.monotonic() + 1  # Another writer may hold the lock to check whether it is abandoned.
         while self._lock is None:
             self.unfinished(name).mkdir(exist_ok=True)
             with suppress(FileNotFoundError):
@@ -105,14 +106,14 @@ class Folder:
                 time.sleep(0.01)
 
     def finish(self, name: str) -> None:
-        """The snapshot is complete from here on, whatever happens."""
+        """Gives the snapshot its final name and syncs it to disk. It is then complete, even after a crash."""
         sync(self.unfinished(name))
         self.unfinished(name).rename(self.path / name)
         (self.path / name / _LOCK).unlink(missing_ok=True)
         sync(self.path)
 
     def discard(self, name: str) -> None:
-        """Removes the snapshot that this rank has begun, if it has, whether it has its name or not."""
+        """Removes the snapshot that this rank has begun, if any, whether or not it has its final name."""
         if self._lock:
             place = self.unfinished(name)
             with suppress(OSError):
@@ -121,16 +122,16 @@ class Folder:
             shutil.rmtree(place, ignore_errors=True)
 
     def end(self) -> None:
-        """This rank writes nothing any more."""
+        """Releases the lock that begin() took."""
         if lock := self._lock:
             self._lock = None
             with lock, suppress(OSError):  # closing is not enough: a loader's forked workers have the file too
                 fcntl.flock(lock, fcntl.LOCK_UN)
 
     def remove_old(self, own: set[str], bad: set[str]) -> None:
-        """Of a run's `own` snapshots, which are complete on some node, leaves the newest.
+        """Removes all but the newest of a run's `own` snapshots, each of which is complete on some node.
 
-        bad: those that training cannot resume from. They displace none of the others.
+        bad: the snapshots that training cannot resume from. They displace none of the others.
         """
         kept = [name for names in (own, own - bad) for name in sorted(names, key=number_of)[-self._keep :]]
         for name, path in snapshots_in(self.path).items():
@@ -138,15 +139,16 @@ class Folder:
                 self._remove(name, path)
 
     def remove_all_but(self, kept: Collection[str], newest: int) -> None:
-        """newest: complete snapshots with a higher number have come since `kept` were chosen, and stay."""
+        """Removes the snapshots that are not in `kept`. Complete ones with a number above `newest` stay: they have
+        appeared since `kept` was chosen."""
         for name, path in snapshots_in(self.path).items():
             if name not in kept and (path.name != name or number_of(name) <= newest) and not self._is_foreign(path):
                 self._remove(name, path)
 
     def _remove(self, name: str, path: Path) -> None:
-        """Leaves what another process is writing."""
+        """Removes a snapshot, unless another process is writing it."""
         with suppress(FileNotFoundError):  # another writer was first
-            if path.name == name:  # first it is no longer complete, then it is gone
+            if path.name == name:  # It is renamed first, so that a partly removed one never looks complete.
                 shutil.rmtree(self.unfinished(name), ignore_errors=True)
                 shutil.rmtree(path.rename(self.unfinished(name)), ignore_errors=True)
             elif lock := _take_lock(path, is_new=False):
@@ -168,7 +170,7 @@ class Folder:
 
 
 def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
-    """The locked file of an unfinished snapshot; None if a live process has it.
+    """Locks an unfinished snapshot and returns the lock file; None if a live process holds the lock.
 
     On a file system without locks, a folder counts as abandoned once it has been unchanged for _ABANDONED_SECONDS.
     """
@@ -187,7 +189,8 @@ def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
 
 
 def name_of(number: int, step: int) -> str:
-    """Snapshots are numbered as they are made: a step may come again, after an older one was loaded."""
+    """Returns a snapshot's name. It begins with a serial number, since a step may recur after an older one was
+    loaded."""
     return f"{number:06d}-step-{step}"
 
 
@@ -200,7 +203,7 @@ def step_of(name: str) -> int:
 
 
 def put(path: Path, content: bytes, like: os.stat_result | None = None) -> None:
-    """The whole file or none of it, and on the disk. like: gives its mode, and its owner where that is allowed."""
+    """Writes a file atomically and syncs it. like: supplies its mode, and its owner if that is permitted."""
     draft = path.with_name(path.name + ".draft")
     with draft.open("wb") as stream:
         if like:
@@ -218,8 +221,8 @@ class Refusal(Error):
 
 
 @contextmanager
-def all_or_none(comm: Communicator, what: str, path: Path) -> Iterator[None]:
-    """All ranks go through the block, or all raise Refusal: "rank 1 could not WHAT PATH: No space left on device".
+def all_or_none(comm: Communicator, action: str, path: Path) -> Iterator[None]:
+    """Raises Refusal on all ranks if the block fails on any: "rank 1 could not ACTION PATH: No space left on device".
 
     Collective; nothing in the block may wait for another rank.
     """
@@ -227,14 +230,14 @@ def all_or_none(comm: Communicator, what: str, path: Path) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        cause, sentence = error, f"rank {comm.rank} could not {what} {path}: {_reason(error)}"
+        cause, sentence = error, f"rank {comm.rank} could not {action} {path}: {_reason(error)}"
     refused = [each for each in comm.allgather_object(sentence) if each]
     if refused:
         raise Refusal(refused[0]) from cause
 
 
 def _reason(error: BaseException) -> str:
-    """What the system said; torch may have made another error of it."""
+    """Returns the message of the underlying OSError, which torch may have wrapped, or else describes the error."""
     cause: BaseException | None = error
     while cause:
         if isinstance(cause, OSError) and cause.strerror:

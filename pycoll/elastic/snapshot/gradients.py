@@ -14,22 +14,22 @@ NAME = "rank_gradients"  # in a snapshot; no user's object can have a name that 
 
 
 class PendingGradients:
-    """Those that have changed since the optimizer's last step. After a step there are none, and nothing is saved."""
+    """The gradients that have changed since the optimizer's last step. After a step there are none to save."""
 
     def __init__(self, model: Any, optimizer: torch.optim.Optimizer) -> None:
         self._model, self._optimizer = model, optimizer
         self._stepped: dict[int, tuple[weakref.ref[torch.Tensor], int]] = {}
-        self._note()
-        me = weakref.ref(self)
+        self._record_versions()
+        weak_self = weakref.ref(self)
 
-        def note(*_: Any) -> None:
-            if (this := me()) is not None:
-                this._note()
+        def on_step(*_: Any) -> None:
+            if (this := weak_self()) is not None:
+                this._record_versions()
 
-        self._hook = optimizer.register_step_post_hook(note)
+        self._hook = optimizer.register_step_post_hook(on_step)
 
     def state_dict(self) -> dict[int, torch.Tensor]:
-        """Raises InvalidArgument while there are gradients that cannot be saved."""
+        """Returns the pending gradients by parameter index. Raises InvalidArgument while they cannot be saved."""
         if is_averaging(self._optimizer):
             raise InvalidArgument(
                 "Snapshot: gradients are being averaged; call save() after step(), or accumulate inside no_sync()"
@@ -37,7 +37,7 @@ class PendingGradients:
         if isinstance(self._model, torch.nn.Module) and holds_back_gradients(self._model):
             raise InvalidArgument("Snapshot: fully_shard holds back accumulated gradients; call save() after step()")
         gradients = self._gradients()
-        same = all(self._is_as_stepped(i, gradient) for i, gradient in gradients.items())
+        same = all(self._is_unchanged_since_step(i, gradient) for i, gradient in gradients.items())
         same = same or has_spent_gradients(self._optimizer)  # A delayed update steps with other gradients than these.
         # zero_grad(set_to_none=False) changes them too.
         return {} if same or not any(g.is_sparse or _local(g).any() for g in gradients.values()) else gradients
@@ -53,21 +53,22 @@ class PendingGradients:
     def _gradients(self) -> dict[int, torch.Tensor]:
         return {i: p.grad for i, p in enumerate(parameters_of(self._optimizer)) if p.grad is not None}
 
-    def _is_as_stepped(self, i: int, gradient: torch.Tensor) -> bool:
+    def _is_unchanged_since_step(self, i: int, gradient: torch.Tensor) -> bool:
         if i not in self._stepped:
             return False
         stepped, version = self._stepped[i]
         return stepped() is gradient and version == _version(gradient)
 
-    def _note(self) -> None:
+    def _record_versions(self) -> None:
         self._stepped = {i: (weakref.ref(g), _version(g)) for i, g in self._gradients().items()}
 
 
 def _version(gradient: torch.Tensor) -> int:
-    """Grows with each change in place, which a DTensor and its shard count separately."""
+    """Returns a counter of in-place changes. A DTensor and its shard count them separately, so this is their sum."""
     return gradient._version + _local(gradient)._version
 
 
 def _local(gradient: torch.Tensor) -> torch.Tensor:
-    """This rank's shard of a DTensor: fully_shard accumulates there, and to look at it needs no other rank."""
+    """Returns a DTensor's local shard, or a plain tensor itself. fully_shard accumulates in the shard, and reading it
+    needs no other rank."""
     return getattr(gradient, "_local_tensor", gradient)

@@ -35,7 +35,7 @@ class Files(ExitStack):
         self._held: dict[str, IO[bytes]] = {}
 
     def add(self, path: Path) -> None:
-        """Takes the file in place of any other of its name. Raises OSError."""
+        """Adds a file, replacing any other of the same name. Raises OSError."""
         self._held.pop(path.name, None)
         if len(self._held) < _MOST_OPEN:
             self._held[path.name] = self.enter_context(path.open("rb"))
@@ -45,7 +45,7 @@ class Files(ExitStack):
 
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
-        """A file, at its start."""
+        """Yields the file `name` as a stream, positioned at its start."""
         if name in self._held:
             self._held[name].seek(0)
             yield self._held[name]
@@ -55,7 +55,7 @@ class Files(ExitStack):
 
 
 class Found(Files):
-    """A whole snapshot."""
+    """The open files of a complete snapshot, with its manifest and data key."""
 
     path: Path
     manifest: Manifest
@@ -68,7 +68,8 @@ class Found(Files):
 
     @contextmanager
     def content(self, name: str) -> Iterator[IO[bytes]]:
-        """A file, decrypted. Each read is authenticated, since the file may have changed after it was checked."""
+        """Yields a file's decrypted stream. Each read is authenticated, since the file may have changed after its
+        check."""
         with self.open(name) as stream:
             yield cast(IO[bytes], EncryptedReader("Snapshot", stream, self.data_key, name)) if self.data_key else stream
 
@@ -80,11 +81,11 @@ class NoneIntact(Error):
 def recover(
     comm: Communicator, disk: Path, keys: Keys, passed_over: set[str], *, is_quiet: bool, run: str | None = None
 ) -> Found | None:
-    """The newest complete snapshot that has all of its files somewhere; None if there is no snapshot. Collective.
+    """Opens the newest complete snapshot whose files all exist somewhere; None if there is no snapshot. Collective.
 
     One whose weights are not finite is taken only if no other one loads. The caller closes the result.
     passed_over: gets the names of those that are damaged. Unless `is_quiet`, they are named in a warning too.
-    run: the caller's. If that has snapshots here, others do not count.
+    run: the id of the caller's run. If that run has snapshots here, those of other runs are ignored.
 
     Raises:
         NoneIntact: there are snapshots, but all are damaged.
@@ -94,132 +95,136 @@ def recover(
     """
     damaged: dict[str, str] = {}
     deadline, warns = time.monotonic() + comm.timeout, comm.rank == 0 and not is_quiet
-    names, diverged = _names(comm, disk, run)
+    names, diverged = _list_snapshots(comm, disk, run)
     while name := next((name for name in sorted(names, key=diverged.__contains__) if name not in damaged), None):
         with ExitStack() as failing:
             found = failing.enter_context(Found(keys))
-            if not (why := _open(comm, disk, memory_of(disk), name, found)):
+            if not (reason := _open(comm, disk, memory_of(disk), name, found)):
                 failing.pop_all()
                 found.has_diverged = name in diverged
                 if warns and (newer := [each for each in names[: names.index(name)] if each in diverged]):
                     text = "Snapshot: loading %s in %s, because the weights are not finite in %s"
                     log.warning(text, name, disk, ", ".join(newer))
                 return found
-        names, diverged = _names(comm, disk, run)
+        names, diverged = _list_snapshots(comm, disk, run)
         if name in names:
-            damaged[name] = why
+            damaged[name] = reason
             passed_over.add(name)
             if warns:
-                log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the previous one", name, disk, why)
+                log.warning("Snapshot: %s in %s cannot be loaded: %s; trying the previous one", name, disk, reason)
         elif any(comm.allgather_object(time.monotonic() > deadline)):
             raise Timeout(
                 f"Snapshot: for {comm.timeout:g} s each snapshot in {disk} was removed before it could be opened"
             )
     if damaged:
-        causes = "; ".join(f"{name}: {why}" for name, why in damaged.items())
+        causes = "; ".join(f"{name}: {reason}" for name, reason in damaged.items())
         raise NoneIntact(f"Snapshot: no snapshot in {disk} can be loaded: {causes}")
     return None
 
 
-def _names(comm: Communicator, disk: Path, run: str | None) -> tuple[list[str], set[str]]:
-    """Of one run's complete snapshots on any disk, the newest first; "." if the directory is a snapshot itself. And
-    those whose weights are not finite."""
-    # Memory helps out with files, but names are those of disks: who empties the directory wants to begin anew.
+def _list_snapshots(comm: Communicator, disk: Path, run: str | None) -> tuple[list[str], set[str]]:
+    """Returns the names of one run's complete snapshots on any disk, newest first, and the set of those whose weights
+    are not finite. The only name is "." if the directory is itself a snapshot."""
+    # Memory can supply missing files, but only disks supply names: a user who empties the directory wants a fresh
+    # start.
     with agreement(comm, "Snapshot"):
         try:
-            mine, marked, runs = complete_in(disk), not_finite_in(disk), runs_in(disk)
-            is_one = (disk / MANIFEST).exists() and (disk / METADATA).exists()
+            complete, marked, runs = complete_in(disk), not_finite_in(disk), runs_in(disk)
+            is_snapshot = (disk / MANIFEST).exists() and (disk / METADATA).exists()
         except OSError as error:
             raise InvalidArgument(f"Snapshot: rank {comm.rank} cannot read {disk}: {error.strerror}") from error
-    every, diverged, of_runs, are_one = zip(*comm.allgather_object((mine, marked, runs, is_one)), strict=True)
-    others = of_other_runs(disk, {name: its for each in of_runs for name, its in each.items()}, run)
-    names = sorted(set(itertools.chain(*every)) - others, key=lambda name: (number_of(name), name), reverse=True)
-    return names or ["."] * any(are_one), set(itertools.chain(*diverged))
+    all_complete, diverged, all_runs, are_snapshots = zip(
+        *comm.allgather_object((complete, marked, runs, is_snapshot)), strict=True
+    )
+    others = of_other_runs(disk, {name: run_id for each in all_runs for name, run_id in each.items()}, run)
+    names = sorted(set(itertools.chain(*all_complete)) - others, key=lambda name: (number_of(name), name), reverse=True)
+    return names or ["."] * any(are_snapshots), set(itertools.chain(*diverged))
 
 
-def _place(folder: Path, name: str) -> Path:
-    """A node that ended before it could give a snapshot its name has the files all the same."""
+def _snapshot_path(folder: Path, name: str) -> Path:
+    """Returns the path of a snapshot's files. They are in the unfinished folder if the node ended before renaming
+    it."""
     with suppress(OSError):
         return snapshots_in(folder).get(name, folder / name)
     return folder / name
 
 
 def _open(comm: Communicator, disk: Path, memory: Path, name: str, found: Found) -> str:
-    """Gives `found` all files on all ranks, or says what is lacking. Collective."""
-    found.path = _place(disk, name)
-    manifest = _manifest(comm, found.path / MANIFEST, name, found.keys)
+    """Opens all of a snapshot's files in `found` on all ranks. Returns "", or else what is missing. Collective."""
+    found.path = _snapshot_path(disk, name)
+    manifest = _read_manifest(comm, found.path / MANIFEST, name, found.keys)
     if isinstance(manifest, str):
         return f"it has no valid manifest: {manifest}"
     found.manifest, found.data_key = manifest, manifest.authenticate(found.path / MANIFEST, found.keys)
-    flaws: dict[str, str] = {}
-    whole = _look(comm, found.path, manifest, list(manifest.files), found, flaws)
-    with Files() as spare:
-        # Memory is looked at only for what no disk has.
+    defects: dict[str, str] = {}
+    whole = _verify_files(comm, found.path, manifest, list(manifest.files), found, defects)
+    with Files() as in_memory:
+        # Memory is searched only for the files that no disk has.
         wanted = [file for file in manifest.files if not any(file in each for each in whole)]
-        kept = _look(comm, _place(memory, name), manifest, wanted, spare, flaws)
+        kept = _verify_files(comm, _snapshot_path(memory, name), manifest, wanted, in_memory, defects)
         if missing := [file for file in wanted if not any(file in each for each in kept)]:
-            return ", ".join(flaws.get(file, f"{file} is missing") for file in missing)
-        if comm.rank == 0 and flaws:
-            log.warning("Snapshot: in %s, %s; there is another copy", name, ", ".join(flaws.values()))
-        sources = {file: rank for has in (kept, whole) for rank, files in enumerate(has) for file in files}
+            return ", ".join(defects.get(file, f"{file} is missing") for file in missing)
+        if comm.rank == 0 and defects:
+            log.warning("Snapshot: in %s, %s; there is another copy", name, ", ".join(defects.values()))
+        sources = {file: rank for by_rank in (kept, whole) for rank, files in enumerate(by_rank) for file in files}
         lacking = [[file for file in manifest.files if file not in files] for files in whole]
         if any(lacking):
-            _fetch(comm, found, lacking, sources, spare)
+            _fetch(comm, found, lacking, sources, in_memory)
     return ""
 
 
-def _manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest | str:
-    """The first that is whole, or else what is wrong with one. Collective."""
-    mine: Manifest | str
+def _read_manifest(comm: Communicator, path: Path, name: str, keys: Keys) -> Manifest | str:
+    """Returns the manifest of the first rank that has a valid one, or else what is wrong with rank 0's. Collective."""
+    local: Manifest | str
     with agreement(comm, "Snapshot"):
         try:
-            mine = Manifest.parse(path)
-            mine.authenticate(path, keys)
-            if mine.encryption and name not in (".", mine.encryption.name):
-                mine = f"{path} belongs to {mine.encryption.name}: snapshots were renamed or reordered"
+            local = Manifest.parse(path)
+            local.authenticate(path, keys)
+            if local.encryption and name not in (".", local.encryption.name):
+                local = f"{path} belongs to {local.encryption.name}: snapshots were renamed or reordered"
         except NewerSnapshot, WrongKey:
             raise
         except InvalidArgument as error:
-            mine = str(error).removeprefix("Snapshot: ")
-    every: list[Manifest | str] = comm.allgather_object(mine)
-    return next((each for each in every if isinstance(each, Manifest)), every[0])
+            local = str(error).removeprefix("Snapshot: ")
+    gathered: list[Manifest | str] = comm.allgather_object(local)
+    return next((each for each in gathered if isinstance(each, Manifest)), gathered[0])
 
 
-def _look(
+def _verify_files(
     comm: Communicator,
-    place: Path,
+    folder: Path,
     manifest: Manifest,
     wanted: Sequence[str],
     files: Files,
-    flaws: dict[str, str],
+    defects: dict[str, str],
 ) -> list[set[str]]:
-    """Opens what is there of the wanted files; returns those that are whole, for each rank, and adds to `flaws` what is
-    wrong with others. Ranks that see the same files share the reading. Collective."""
+    """Opens the wanted files that exist, and returns for each rank the names of those that are intact. Adds to
+    `defects` what is wrong with the others. Ranks that see the same files share the reading. Collective."""
     seen, wrong = {}, {}
-    for path in [place / file for file in wanted]:
+    for path in [folder / file for file in wanted]:
         try:
-            about = path.stat()
+            status = path.stat()
             files.add(path)
-            seen[path.name] = about.st_ino, about.st_size, about.st_ctime_ns
+            seen[path.name] = status.st_ino, status.st_size, status.st_ctime_ns
         except FileNotFoundError:
             continue  # another node's
         except OSError as error:
             wrong[path.name] = f"{path} cannot be read: {error.strerror}"
     view = hash(tuple((i, *seen[file]) for i, file in enumerate(wanted) if file in seen))  # the same in any process
-    views, there = comm.allgather_object(view), list(seen)
+    views, present = comm.allgather_object(view), list(seen)
     readers = [rank for rank, other in enumerate(views) if other == view]
-    share = [there[i] for i in by_size([seen[file][1] for file in there], len(readers))[readers.index(comm.rank)]]
-    wrong.update({file: why for file in share if (why := _flaw(files, file, manifest))})
-    whole: dict[int, set[str]] = {}
+    share = [present[i] for i in by_size([seen[file][1] for file in present], len(readers))[readers.index(comm.rank)]]
+    wrong.update({file: reason for file in share if (reason := _file_defect(files, file, manifest))})
+    intact: dict[int, set[str]] = {}
     checked = comm.allgather_object(([file for file in share if file not in wrong], wrong))
-    for other, (right, causes) in zip(views, checked, strict=True):
-        whole.setdefault(other, set()).update(right)
-        flaws.update({file: why for file, why in causes.items() if file not in flaws})
-    return [whole[other] for other in views]
+    for other, (valid, causes) in zip(views, checked, strict=True):
+        intact.setdefault(other, set()).update(valid)
+        defects.update({file: reason for file, reason in causes.items() if file not in defects})
+    return [intact[other] for other in views]
 
 
-def _flaw(files: Files, name: str, manifest: Manifest) -> str:
-    """What is wrong with a file, or ""."""
+def _file_defect(files: Files, name: str, manifest: Manifest) -> str:
+    """Returns what is wrong with a file, or ""."""
     path, wanted = files.paths[name], manifest.files[name]
     try:
         with files.open(name) as stream:
@@ -240,8 +245,10 @@ def _flaw(files: Files, name: str, manifest: Manifest) -> str:
     return ""
 
 
-def _fetch(comm: Communicator, found: Found, lacking: list[list[str]], sources: dict[str, int], spare: Files) -> None:
-    """Brings what ranks lack to a temporary folder of their node. Collective."""
+def _fetch(
+    comm: Communicator, found: Found, lacking: list[list[str]], sources: dict[str, int], in_memory: Files
+) -> None:
+    """Copies the files that ranks lack to a temporary folder on their node. Collective."""
     leaders = [node_of(comm).index(node) for node in node_of(comm)]
     pairs = sorted({(leaders[rank], file) for rank, files in enumerate(lacking) for file in files})
     scratch = None
@@ -251,7 +258,7 @@ def _fetch(comm: Communicator, found: Found, lacking: list[list[str]], sources: 
             found.callback(shutil.rmtree, scratch, ignore_errors=True)
     folders = comm.allgather_object(scratch)
     transfers = [Transfer(file, found.manifest.files[file].bytes, sources[file], to, folders[to]) for to, file in pairs]
-    if refused := transfer(comm, transfers, lambda file: (spare if file in spare.paths else found).open(file)):
+    if refused := transfer(comm, transfers, lambda file: (in_memory if file in in_memory.paths else found).open(file)):
         # The snapshot is whole, so an older one must not be loaded instead.
         raise Error(
             f"Snapshot: {found.path} cannot be loaded: {next(iter(refused.values()))}; set TMPDIR to use another folder"

@@ -20,25 +20,25 @@ _PLAIN_FORMAT, _ENCRYPTED_FORMAT = 1, 2  # These name no run.
 
 
 class NewerSnapshot(InvalidArgument):
-    """A later release has written it. It is not damaged, so no older one may take its place."""
+    """The snapshot was written by a later release. It is not damaged, so no older one may be loaded in its place."""
 
 
 @dataclass(frozen=True)
 class File:
-    """What a file must be."""
+    """The size and checksum of a file."""
 
     bytes: int
     sha256: str
 
     @staticmethod
     def at(path: Path) -> File:
-        """What is there. Raises OSError."""
+        """Returns the size and checksum of the file at `path`. Raises OSError."""
         with path.open("rb") as stream:
             return File.of(stream)
 
     @staticmethod
     def of(stream: IO[Any]) -> File:
-        """What a stream has that is at its start."""
+        """Returns the size and checksum of a stream that is positioned at its start."""
         digest = hashlib.sha256()
         while block := stream.read(1 << 20):
             digest.update(block)
@@ -47,11 +47,11 @@ class File:
 
 @dataclass(frozen=True)
 class Encryption:
-    """What the manifest of an encrypted snapshot has besides."""
+    """The additional fields in the manifest of an encrypted snapshot."""
 
     name: str  # of the snapshot's folder
     key: bytes  # the data key, wrapped
-    tag: bytes = b""  # by which the data key vouches for the name and the rest of the manifest
+    tag: bytes = b""  # authenticates the name and the rest of the manifest under the data key
 
 
 @dataclass(frozen=True)
@@ -65,19 +65,21 @@ class Manifest:
     run: str = ""  # All snapshots that name none count as one run.
 
     def text(self) -> str:
-        """JSON; "sha256" is the hash of all the rest."""
-        about = self._content()
+        """Returns the manifest as JSON, in which "sha256" is the hash of all other fields."""
+        fields = self._content()
         if self.encryption:
-            about |= {"key": self.encryption.key.hex(), "tag": self.encryption.tag.hex()}
-        return json.dumps({**about, "sha256": _seal(about)}, indent=1) + "\n"
+            fields |= {"key": self.encryption.key.hex(), "tag": self.encryption.tag.hex()}
+        return json.dumps({**fields, "sha256": _checksum(fields)}, indent=1) + "\n"
 
     def tagged(self, data_key: Cipher) -> Manifest:
-        """With the tag of its content: an empty message, whose context that content is."""
+        """Returns a copy with an authentication tag: an empty message, encrypted with the content as associated
+        data."""
         assert self.encryption
         return replace(self, encryption=replace(self.encryption, tag=data_key.encrypt(b"", self._context())))
 
     def authenticate(self, path: Path, keys: Keys) -> Cipher | None:
-        """The data key; None if the snapshot is plain. Raises WrongKey, or InvalidArgument for a forgery."""
+        """Verifies the tag and returns the data key; None if the snapshot is plain. Raises WrongKey, or InvalidArgument
+        for a forgery."""
         if not self.encryption:
             keys.check_plain(path.parent)
             return None
@@ -88,32 +90,32 @@ class Manifest:
 
     def _content(self) -> dict[str, Any]:
         files = {name: vars(file) for name, file in sorted(self.files.items())}
-        about = {"format": _PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
+        fields = {"format": _PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
         if self.encryption:
-            about |= {"format": _ENCRYPTED_FORMAT, "name": self.encryption.name}
-        return {**about, "format": FORMAT, "run": self.run} if self.run else about
+            fields |= {"format": _ENCRYPTED_FORMAT, "name": self.encryption.name}
+        return {**fields, "format": FORMAT, "run": self.run} if self.run else fields
 
     def _context(self) -> bytes:
-        return f"pycoll manifest {_seal(self._content())}".encode()
+        return f"pycoll manifest {_checksum(self._content())}".encode()
 
     @staticmethod
     def parse(path: Path) -> Manifest:
-        """Needs no key, and authenticates nothing. Raises NewerSnapshot, or InvalidArgument that says what else is
-        wrong with the file."""
-        about = read_json("Snapshot", path)
-        if not isinstance(about, dict):
-            raise damaged("Snapshot", path, f"it holds a {type(about).__name__}, wanted an object")
-        # The format comes first, because a later one may be sealed in another way.
-        version = about.get("format", 1)
+        """Reads a manifest without a key, and so without authenticating it. Raises NewerSnapshot, or InvalidArgument
+        that says what else is wrong with the file."""
+        fields = read_json("Snapshot", path)
+        if not isinstance(fields, dict):
+            raise damaged("Snapshot", path, f"it holds a {type(fields).__name__}, wanted an object")
+        # The format is checked first, because a later one may compute its checksum in another way.
+        version = fields.get("format", 1)
         try:
             check_version("Snapshot", path, version, FORMAT)
         except InvalidArgument as error:
             raise (NewerSnapshot if _is_whole(version, 1) else InvalidArgument)(str(error)) from None
         for key, least in (("step", 0), ("ranks", 1)):
-            if not _is_whole(about.get(key), least):
-                cause = f'"{key}" is {about.get(key)!r:.40}, wanted a whole number of at least {least}'
+            if not _is_whole(fields.get(key), least):
+                cause = f'"{key}" is {fields.get(key)!r:.40}, wanted a whole number of at least {least}'
                 raise damaged("Snapshot", path, cause)
-        files = about.get("files")
+        files = fields.get("files")
         if (
             not isinstance(files, dict)
             or METADATA not in files
@@ -121,27 +123,27 @@ class Manifest:
         ):
             cause = f'"files" is not a table of the bytes and sha256 of {METADATA} and the files beside it'
             raise damaged("Snapshot", path, cause)
-        run = about.get("run") if version == FORMAT else ""
+        run = fields.get("run") if version == FORMAT else ""
         if not isinstance(run, str):
             raise damaged("Snapshot", path, f'"run" is {run!r:.40}, wanted a text')
-        if about.pop("sha256", None) != _seal(about):
+        if fields.pop("sha256", None) != _checksum(fields):
             raise damaged("Snapshot", path, "its checksum does not match its content")
         files = {name: File(**file) for name, file in files.items()}
-        manifest = Manifest(about["step"], about["ranks"], files, run=run)
-        return _with_encryption(manifest, about, path) if version == _ENCRYPTED_FORMAT or "key" in about else manifest
+        manifest = Manifest(fields["step"], fields["ranks"], files, run=run)
+        return _with_encryption(manifest, fields, path) if version == _ENCRYPTED_FORMAT or "key" in fields else manifest
 
 
-def _with_encryption(manifest: Manifest, about: Mapping[str, Any], path: Path) -> Manifest:
+def _with_encryption(manifest: Manifest, fields: Mapping[str, Any], path: Path) -> Manifest:
     for key, form in (("name", r"[\w-]+"), ("key", f"[0-9a-f]{{{2 * WRAP_BYTES}}}"), ("tag", "([0-9a-f]{2})+")):
-        if not isinstance(about.get(key), str) or not re.fullmatch(form, about[key]):
-            raise damaged("Snapshot", path, f'"{key}" is {about.get(key)!r:.40}, which no encrypted snapshot has')
-    encryption = Encryption(about["name"], bytes.fromhex(about["key"]), bytes.fromhex(about["tag"]))
+        if not isinstance(fields.get(key), str) or not re.fullmatch(form, fields[key]):
+            raise damaged("Snapshot", path, f'"{key}" is {fields.get(key)!r:.40}, which no encrypted snapshot has')
+    encryption = Encryption(fields["name"], bytes.fromhex(fields["key"]), bytes.fromhex(fields["tag"]))
     manifest = replace(manifest, encryption=encryption)
     try:
         stored = path.read_bytes()
     except OSError as error:
         raise InvalidArgument(f"Snapshot: {path} cannot be read: {error.strerror}") from error
-    if stored != manifest.text().encode():  # JSON has many ways to write the same, and the tag covers none but this.
+    if stored != manifest.text().encode():  # The tag covers only this one of JSON's many spellings.
         raise damaged("Snapshot", path, "its text is not the one that was written")
     return manifest
 
@@ -150,14 +152,14 @@ def _is_whole(got: Any, least: int) -> bool:
     return type(got) is int and got >= least
 
 
-def _is_file(name: str, about: Any) -> bool:
+def _is_file(name: str, fields: Any) -> bool:
     named = name.isprintable() and "/" not in name
-    return named and isinstance(about, dict) and about.keys() == {"bytes", "sha256"} and _has_types(about)
+    return named and isinstance(fields, dict) and fields.keys() == {"bytes", "sha256"} and _has_types(fields)
 
 
-def _has_types(about: dict[str, Any]) -> bool:
-    return _is_whole(about["bytes"], 0) and about["bytes"] < 1 << 63 and isinstance(about["sha256"], str)
+def _has_types(fields: dict[str, Any]) -> bool:
+    return _is_whole(fields["bytes"], 0) and fields["bytes"] < 1 << 63 and isinstance(fields["sha256"], str)
 
 
-def _seal(about: Mapping[str, Any]) -> str:
-    return hashlib.sha256(json.dumps(about, sort_keys=True).encode()).hexdigest()
+def _checksum(fields: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""A saved state for a model that is wrapped or sharded in another way than it was."""
+"""Adapts a saved state to a model that is wrapped or sharded differently than when it was saved."""
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
@@ -15,7 +15,7 @@ from ..state_tree import parameters_of
 
 
 def renamed(state: Any, own: Mapping[str, Any]) -> Any:
-    """A module's state under the names in `own`, with or without the prefixes of DDP and torch.compile."""
+    """Returns a module's state under the names in `own`, adding or removing the prefixes of DDP and torch.compile."""
     if not isinstance(state, Mapping) or state.keys() == own.keys():
         return state
     if not all(isinstance(name, str) for name in (*state, *own)):
@@ -32,13 +32,14 @@ def renamed(state: Any, own: Mapping[str, Any]) -> Any:
     return result
 
 
-def move_to_live_meshes(states: Mapping[str, Any], things: Mapping[str, Any]) -> None:
-    """Gives each DTensor the things' DeviceMesh of the same ranks, since another torch's pickle of it may not work."""
+def move_to_live_meshes(states: Mapping[str, Any], objects: Mapping[str, Any]) -> None:
+    """Gives each saved DTensor the objects' live DeviceMesh of the same ranks, since a mesh that another version of
+    torch has pickled may not work."""
 
     def key(mesh: Any) -> str:
         return repr((mesh.mesh.tolist(), mesh.mesh_dim_names))
 
-    sharded = [things[name] for name, state in states.items() if _dtensors_in(state)]
+    sharded = [objects[name] for name, state in states.items() if _dtensors_in(state)]
     own = [parameters_of(each) if isinstance(each, torch.optim.Optimizer) else each.state_dict() for each in sharded]
     live = {key(mesh): mesh for mesh in {tensor.device_mesh for tensor in _dtensors_in(own)}}
     for tensor in _dtensors_in(states):
@@ -49,30 +50,31 @@ def _dtensors_in(state: Any) -> list[Any]:
     return list(filter(is_dtensor, tree_flatten(state)[0]))
 
 
-def check_shards(what: str, state: Any, thing: Any, rank: int, size: int, saved_ranks: int) -> None:
+def check_shards(object_name: str, state: Any, stateful: Any, rank: int, size: int, saved_ranks: int) -> None:
     """Raises InvalidArgument unless DTensors are sharded as they were: a rank reads only the shard that it saved."""
     advice = "torch.distributed.checkpoint can reshard"
     for tensor in _dtensors_in(state):
         if rank >= saved_ranks or tensor.device_mesh.mesh.max() >= size:
             raise InvalidArgument(
-                f"Snapshot: rank {rank} got DTensors (fully_shard?) of {saved_ranks} ranks for '{what}', wanted those "
-                f"of {size}; {advice}"
+                f"Snapshot: rank {rank} got DTensors (fully_shard?) of {saved_ranks} ranks for '{object_name}', "
+                f"wanted those of {size}; {advice}"
             )
-    for name, saved, own in _pairs(state, thing):
+    for name, saved, own in _saved_and_live_tensors(state, stateful):
         if _sharding(saved) != _sharding(own):
             raise InvalidArgument(
-                f"Snapshot: rank {rank} got {_sharding(saved)} for '{what}.{name}', wanted {_sharding(own)}; {advice}"
+                f"Snapshot: rank {rank} got {_sharding(saved)} for '{object_name}.{name}', "
+                f"wanted {_sharding(own)}; {advice}"
             )
 
 
-def _pairs(state: Any, thing: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Names and saved tensors, each with the tensor that it must be sharded like."""
+def _saved_and_live_tensors(state: Any, stateful: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yields the name of each saved tensor, the tensor, and the live tensor that it must be sharded like."""
     if not isinstance(state, Mapping):
         return
-    if isinstance(thing, torch.nn.Module):
-        yield from ((name, state[name], own) for name, own in thing.state_dict().items() if name in state)
-    elif isinstance(thing, torch.optim.Optimizer):
-        for i, parameter in enumerate(parameters_of(thing)):
+    if isinstance(stateful, torch.nn.Module):
+        yield from ((name, state[name], own) for name, own in stateful.state_dict().items() if name in state)
+    elif isinstance(stateful, torch.optim.Optimizer):
+        for i, parameter in enumerate(parameters_of(stateful)):
             for key, saved in state.get("state", {}).get(i, {}).items():
                 if torch.is_tensor(saved) and saved.dim() and saved.shape == parameter.shape:
                     yield f"state.{i}.{key}", saved, parameter

@@ -1,4 +1,4 @@
-"""What ranks write is kept in the memory of another node as well, for the case that their own node is lost."""
+"""Replicates each rank's files in the memory of another node, in case the rank's own node is lost."""
 
 import hashlib
 import os
@@ -17,18 +17,19 @@ from .folder import Folder, complete_in, number_of, snapshots_in
 from .manifest import File
 from .transfer import Transfer, transfer
 
-#: Files here are memory that outlives processes, as it must: after a loss, launchers start the ranks of all nodes anew.
+#: Files here outlive processes, as they must: after a loss, launchers restart the ranks of all nodes.
 MEMORY = Path("/dev/shm")
 
 
 def memory_of(directory: Path) -> Path:
-    """Where this machine keeps what others write to `directory`."""
+    """Returns the folder in which this machine keeps replicas of what other nodes write to `directory`."""
     place = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     return MEMORY / f"pycoll-snapshots-{os.getuid()}-{place}"
 
 
 def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
-    """That place, ready to be written to; None where no node has another one. Collective."""
+    """Returns the folder for replicas, ready for writing; None on a single node, or if it is not writable.
+    Collective."""
     if comm.node_size == comm.size:
         return None
     try:
@@ -42,16 +43,16 @@ def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
 def keep_for_peers(
     comm: Communicator, disk: Folder, memory: Folder, name: str, parts: Sequence[Mapping[str, File]]
 ) -> None:
-    """Brings each rank's files to its keeper. Collective. A keeper without room is named in a warning: the snapshot is
-    on disks all the same."""
+    """Copies each rank's files to the rank that keeps its replica. Collective. A lack of space there only causes a
+    warning, since the snapshot is on disk anyway."""
     transfers = [
-        Transfer(file, about.bytes, rank, keeper, memory.unfinished(name))
+        Transfer(file, expected.bytes, rank, keeper, memory.unfinished(name))
         for (rank, part), keeper in zip(enumerate(parts), keepers(node_of(comm)), strict=True)
-        for file, about in part.items()
+        for file, expected in part.items()
     ]
-    for i, why in transfer(comm, transfers, lambda file: (disk.unfinished(name) / file).open("rb")).items():
+    for i, reason in transfer(comm, transfers, lambda file: (disk.unfinished(name) / file).open("rb")).items():
         if comm.rank == transfers[i].to:
-            log.warning("Snapshot: rank %d's part has no copy in memory: %s", transfers[i].source, why)
+            log.warning("Snapshot: rank %d's part has no copy in memory: %s", transfers[i].source, reason)
 
 
 def move_to_disk(memory: Path, disk: Path) -> None:
@@ -74,7 +75,7 @@ def move_to_disk(memory: Path, disk: Path) -> None:
 
 
 def _copy(source: Path, target: Path) -> None:
-    """The whole file or none of it, and on the disk."""
+    """Copies a file atomically and syncs it to disk."""
     draft = target.with_name(f"{target.name}.draft")
     try:
         shutil.copyfile(source, draft)

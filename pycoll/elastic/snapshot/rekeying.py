@@ -12,14 +12,15 @@ from .manifest import MANIFEST, Manifest
 
 
 def manifests_in(directory: Path) -> Iterator[Path]:
-    """Of the snapshots in a directory, or of the one that it is. Unfinished ones count: another node may have given
-    them their name."""
+    """Returns the manifests of the snapshots in a directory, or its own if it is a snapshot. Unfinished snapshots
+    count, since another node may have given them their final name."""
     places = (folder / MANIFEST for folder in (directory, *snapshots_in(directory).values()))
     return filter(Path.exists, places)
 
 
 def rekey_manifest(path: Path, keys: Keys) -> bool:
-    """Puts a snapshot under the first of `keys`; False if it was already. Raises InvalidArgument or OSError."""
+    """Rewraps a snapshot's data key with the first of `keys`. Returns False if that key wraps it already. Raises
+    InvalidArgument or OSError."""
     manifest = Manifest.parse(path)
     if not (before := manifest.encryption):
         raise InvalidArgument(f"Snapshot: {path.parent} is not encrypted, so it has no key to change")

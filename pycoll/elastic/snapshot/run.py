@@ -20,14 +20,14 @@ class Run:
     """What a Snapshot knows of its run."""
 
     id: str | None = None  # None until it has saved or loaded
-    step: int = 0  # that it has saved or loaded last
+    step: int = 0  # the step that it has saved or loaded last
     damaged: set[str] = field(default_factory=set)  # the snapshots that load() has passed over
     infinite_since: int | None = None  # the first step of the latest snapshots that have infinities and no NaN
 
     def share(self, comm: Communicator) -> None:
         """Tells the ranks that have joined what the others know. Collective."""
-        every = comm.allgather_object((self.id, self.infinite_since))
-        self.id, self.infinite_since = next((each for each in every if each[0] is not None), every[0])
+        gathered = comm.allgather_object((self.id, self.infinite_since))
+        self.id, self.infinite_since = next((each for each in gathered if each[0] is not None), gathered[0])
 
     def begin(self, comm: Communicator) -> bool:
         """Draws an id unless some rank has one, and returns whether it did. Collective."""
@@ -47,7 +47,8 @@ class Run:
             _runs[model][directory] = self
 
     def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
-        """The name of a weight that shows divergence at this step, or "". found: each rank's first_not_finite().
+        """Returns the name of a weight that shows divergence at this step, or "". found: each rank's
+        first_not_finite().
 
         An overflow turns into NaN as training goes on. Infinities that do not are masks.
         """
@@ -64,11 +65,11 @@ _runs: weakref.WeakKeyDictionary[torch.nn.Module, dict[Path, Run]] = weakref.Wea
 
 
 class SeveralRuns(InvalidArgument):
-    """Nothing tells which of a directory's runs is to go on."""
+    """A directory has snapshots of several runs, and nothing tells which one to resume."""
 
 
 def runs_in(folder: Path) -> dict[str, str]:
-    """The run of each complete snapshot whose manifest can be read, by the snapshot's name."""
+    """Returns the run id of each complete snapshot whose manifest can be read, by the snapshot's name."""
     runs = {}
     for name in complete_in(folder):
         with suppress(InvalidArgument):
@@ -77,7 +78,7 @@ def runs_in(folder: Path) -> dict[str, str]:
 
 
 def of_other_runs(folder: Path, runs: Mapping[str, str], own: str | None) -> set[str]:
-    """The snapshots among `runs` that the run `own` must not load. Raises SeveralRuns."""
+    """Returns the snapshots among `runs` that the run `own` must not load. Raises SeveralRuns."""
     if own in runs.values():
         return {name for name, run in runs.items() if run != own}
     newest = {runs[name]: name for name in sorted(runs, key=lambda name: (number_of(name), name))}

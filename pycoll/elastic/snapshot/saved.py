@@ -1,4 +1,4 @@
-"""A snapshot that is complete, and what each rank takes of it, also where there were more of them or fewer."""
+"""Reads each rank's state from a complete snapshot, which another number of ranks may have written."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -53,41 +53,42 @@ class Saved:
         self._reader.set_up_storage_reader(self._metadata, True)
         self._table = self._metadata.state_dict_metadata
 
-    def has(self, what: str) -> bool:
-        return f"trees.{what}" in self._table
+    def has(self, object_name: str) -> bool:
+        return f"trees.{object_name}" in self._table
 
-    def differences(self, what: str) -> set[str]:
-        """The names of the tensors of `what` that were not the same on all ranks, and "" if its pickle was not."""
+    def differences(self, object_name: str) -> set[str]:
+        """Returns the names of an object's tensors that differed between ranks, and "" if its pickle did."""
         names = {key.partition(".")[2] for key in self._table if re.match(r"rank\d+\.", key)}
-        tensors = {name.removeprefix(f"{what}.") for name in names if name.startswith(f"{what}.")}
-        return tensors | {""} if f"trees.{what}" in names else tensors
+        tensors = {name.removeprefix(f"{object_name}.") for name in names if name.startswith(f"{object_name}.")}
+        return tensors | {""} if f"trees.{object_name}" in names else tensors
 
-    def read(self, what: str, rank: int, prune: Prune = lambda state: state) -> Any:
-        """What state_dict() of `what` gave on rank `rank` then, of which only what `prune` leaves is read."""
-        tree = self._empty(f"trees.{what}", rank)
+    def read(self, object_name: str, rank: int, prune: Prune = lambda state: state) -> Any:
+        """Returns the state dict that rank `rank` saved for an object. Only the tensors that `prune` leaves are
+        read."""
+        tree = self._empty(f"trees.{object_name}", rank)
         self._fill(dict([tree]))
         names: dict[int, str] = {}
-        kept = []  # an id holds as long as its tensor
+        kept = []  # An id is unique only while its tensor is alive.
 
         def empty(name: str, strides: tuple[int, ...]) -> torch.Tensor:
-            key, tensor = self._empty(f"{what}.{name}", rank, strides)
+            key, tensor = self._empty(f"{object_name}.{name}", rank, strides)
             names[id(tensor)] = key
             kept.append(tensor)
             return tensor
 
         state = prune(rebuild(tree[1].numpy().tobytes(), empty))
-        # A tensor without a name has come whole out of the pickle, as those do that were NumPy arrays.
+        # A tensor without a name was stored in the pickle itself, as NumPy arrays are.
         self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values() if id(tensor) in names})
         return state
 
     def _empty(self, name: str, rank: int, strides: tuple[int, ...] | None = None) -> tuple[str, torch.Tensor]:
-        """The key of a tensor, and memory for it, which costs nothing as long as it is not filled."""
+        """Returns a tensor's key, and uninitialized memory for it, which costs nothing until it is filled."""
         own = f"rank{rank}.{name}"
         key = own if own in self._table else name
-        about = self._table[key]
+        metadata = self._table[key]
         if strides is None:
-            return key, torch.empty(about.size, dtype=about.properties.dtype)
-        return key, torch.empty_strided(about.size, strides, dtype=about.properties.dtype)
+            return key, torch.empty(metadata.size, dtype=metadata.properties.dtype)
+        return key, torch.empty_strided(metadata.size, strides, dtype=metadata.properties.dtype)
 
     def _fill(self, tensors: dict[str, torch.Tensor]) -> None:
         planner = DefaultLoadPlanner()
@@ -96,31 +97,47 @@ class Saved:
         self._reader.read_data(plan, planner).wait()
 
 
-def state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
-    """What `thing`, on rank `rank` of `size`, is to load: what the rank of that number saved.
+def state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: int) -> Any:
+    """Returns the state that `stateful` must load on rank `rank` of `size`: what the rank of that number saved.
 
-    Where there were fewer, ranks take turns with what there is. What was divided over ranks is divided anew. Raises
-    InvalidArgument for what cannot be; nothing is changed.
+    If fewer ranks saved, their states are dealt out round-robin. Sharded state is resharded. Raises InvalidArgument if
+    that is impossible; nothing is changed.
     """
-    state = _state_for(saved, what, thing, rank, size)
-    check_shards(what, state, thing, rank, size, saved.ranks)
+    state = _state_for(saved, object_name, stateful, rank, size)
+    check_shards(object_name, state, stateful, rank, size, saved.ranks)
     return state
 
 
-def check_replicated(comm: Communicator, saved: Saved, things: Mapping[str, Any]) -> None:
+def check_replicated(comm: Communicator, saved: Saved, objects_by_name: Mapping[str, Any]) -> None:
     """Raises InvalidArgument if the number of ranks has changed and some state is each rank's own. Collective."""
     if saved.ranks == comm.size:
         return
     with agreement(comm, "Snapshot"):
-        doubted = {what: thing for what, thing in things.items() if may_be_private(thing)}
-        objects = {what: thing for what, thing in doubted.items() if not isinstance(thing, torch.nn.Module)}
-        private = [what for what in objects if _state_differed(saved, what)]
-        modules = [what for what in doubted if what not in objects and _parameters_differed(saved, what, things[what])]
-        private += modules if modules and not _were_replicas(saved, things) else []
-        # What one rank has saved cannot differ, so the objects have to show it as they are now.
-        present = {what: digest(thing.state_dict()) for what, thing in objects.items() if saved.ranks == 1}
-    every = comm.allgather_object(present)
-    private += [what for what in present if any(each[what] != every[0][what] for each in every)]
+        candidates = {
+            object_name: stateful for object_name, stateful in objects_by_name.items() if may_be_private(stateful)
+        }
+        objects = {
+            object_name: stateful
+            for object_name, stateful in candidates.items()
+            if not isinstance(stateful, torch.nn.Module)
+        }
+        private = [object_name for object_name in objects if _state_differed(saved, object_name)]
+        modules = [
+            object_name
+            for object_name in candidates
+            if object_name not in objects and _parameters_differed(saved, object_name, objects_by_name[object_name])
+        ]
+        private += modules if modules and not _were_replicas(saved, objects_by_name) else []
+        # A snapshot of one rank shows no differences, so the live objects are compared instead.
+        present = {
+            object_name: digest(stateful.state_dict()) for object_name, stateful in objects.items() if saved.ranks == 1
+        }
+    gathered = comm.allgather_object(present)
+    private += [
+        object_name
+        for object_name in present
+        if any(each[object_name] != gathered[0][object_name] for each in gathered)
+    ]
     if private:
         raise InvalidArgument(
             f"Snapshot: each rank has its own state of '{private[0]}', so that of {saved.ranks} ranks does not load on "
@@ -128,84 +145,92 @@ def check_replicated(comm: Communicator, saved: Saved, things: Mapping[str, Any]
         )
 
 
-def _state_differed(saved: Saved, what: str) -> bool:
-    if not saved.differences(what):
+def _state_differed(saved: Saved, object_name: str) -> bool:
+    if not saved.differences(object_name):
         return False
-    first = digest(saved.read(what, 0))
-    return any(digest(saved.read(what, rank)) != first for rank in range(1, saved.ranks))
+    first = digest(saved.read(object_name, 0))
+    return any(digest(saved.read(object_name, rank)) != first for rank in range(1, saved.ranks))
 
 
-def _parameters_differed(saved: Saved, what: str, module: torch.nn.Module) -> bool:
-    """Buffers do not count, as under DistributedDataParallel."""
+def _parameters_differed(saved: Saved, object_name: str, module: torch.nn.Module) -> bool:
+    """Whether a module's parameters differed between ranks. Buffers do not count, as under DistributedDataParallel."""
     parameters = by_plain_name(name for name, _ in module.named_parameters(remove_duplicate=False))
-    return not parameters.keys().isdisjoint(by_plain_name(saved.differences(what)))
+    return not parameters.keys().isdisjoint(by_plain_name(saved.differences(object_name)))
 
 
-def _were_replicas(saved: Saved, things: Mapping[str, Any]) -> bool:
+def _were_replicas(saved: Saved, objects_by_name: Mapping[str, Any]) -> bool:
     """Whether models differed only by local steps. A program that merely evaluates has no optimizer that tells."""
-    if has_local_steps(things.values()):
+    if has_local_steps(objects_by_name.values()):
         return True
-    if isinstance(things.get("optimizer"), DataParallelOptimizer) or not saved.has("optimizer"):
+    if isinstance(objects_by_name.get("optimizer"), DataParallelOptimizer) or not saved.has("optimizer"):
         return False
     return "pycoll" in saved.read("optimizer", 0, list)
 
 
-def _state_for(saved: Saved, what: str, thing: Any, rank: int, size: int) -> Any:
+def _state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: int) -> Any:
     own = rank % saved.ranks
-    if isinstance(thing, PendingGradients) and saved.ranks != size:
-        means: dict[int, torch.Tensor] = {}  # the step will take the mean over ranks, which has to stay what it was
+    if isinstance(stateful, PendingGradients) and saved.ranks != size:
+        means: dict[int, torch.Tensor] = {}  # The step will average over ranks, and that mean must not change.
         for r in range(saved.ranks):
-            for i, gradient in saved.read(what, r).items():
+            for i, gradient in saved.read(object_name, r).items():
                 means[i] = means[i] + gradient / saved.ranks if i in means else gradient / saved.ranks
         return means
-    if isinstance(thing, torch.nn.Module):
-        return renamed(saved.read(what, own), thing.state_dict())
-    if isinstance(thing, ModelFeedback):
-        return [saved.read(what, r) for r in range(rank, saved.ranks, size) or [own]]
-    if not isinstance(thing, torch.optim.Optimizer):
-        return saved.read(what, own)
-    if isinstance(thing, ShardedOptimizer):
-        mine = thing.state_dict()["shards"]
-        prune = partial(_overlapping, mine=mine, rank=rank, size=size)
-        first = saved.read(what, 0, prune)
+    if isinstance(stateful, torch.nn.Module):
+        return renamed(saved.read(object_name, own), stateful.state_dict())
+    if isinstance(stateful, ModelFeedback):
+        return [saved.read(object_name, r) for r in range(rank, saved.ranks, size) or [own]]
+    if not isinstance(stateful, torch.optim.Optimizer):
+        return saved.read(object_name, own)
+    if isinstance(stateful, ShardedOptimizer):
+        own_shards = stateful.state_dict()["shards"]
+        prune = partial(_overlapping, own_shards=own_shards, rank=rank, size=size)
+        first = saved.read(object_name, 0, prune)
         if "shards" not in first:
             return first
-        others = [saved.read(what, r, prune) for r in range(1, saved.ranks)]
+        others = [saved.read(object_name, r, prune) for r in range(1, saved.ranks)]
         return [first, *others]
-    state = saved.read(what, own)
+    state = saved.read(object_name, own)
     if "shards" in state:
         if "pycoll" in state:
             warn_of_loss(
-                "Snapshot", rank, f"drops what the saved codecs had not sent: {type(thing).__name__} is not sharded"
+                "Snapshot", rank, f"drops what the saved codecs had not sent: {type(stateful).__name__} is not sharded"
             )
-        return _joined([state if r == own else saved.read(what, r) for r in range(saved.ranks)], thing)
-    if isinstance(thing, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
-        return [saved.read(what, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
-    if isinstance(thing, LocalOptimizer) and saved.ranks != size:  # the inner optimizer's state is needed of one only
-        return [state if r == own else saved.read(what, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)]
+        return _unsharded_state(
+            [state if r == own else saved.read(object_name, r) for r in range(saved.ranks)], stateful
+        )
+    if isinstance(stateful, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
+        return [saved.read(object_name, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
+    if isinstance(stateful, LocalOptimizer) and saved.ranks != size:  # Only one rank's inner optimizer state is needed.
+        return [
+            state if r == own else saved.read(object_name, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)
+        ]
     ours = state.get("pycoll", {})
-    if ours and isinstance(thing, OptimizerWrapper):  # The optimizers of other systems know what they need.
-        return from_snapshot(thing, state, [partial(saved.read, what, r) for r in range(saved.ranks)])
+    if ours and isinstance(stateful, OptimizerWrapper):  # The optimizers of other systems know what they need.
+        return from_snapshot(stateful, state, [partial(saved.read, object_name, r) for r in range(saved.ranks)])
     owed = ours.get("residuals") or any(each["residual"] is not None for each in ours.get("fragments", ()))
-    if owed and not isinstance(thing, OptimizerWrapper):
-        warn_of_loss("Snapshot", rank, f"drops the saved residuals, because {type(thing).__name__} has no codec")
+    if owed and not isinstance(stateful, OptimizerWrapper):
+        warn_of_loss("Snapshot", rank, f"drops the saved residuals, because {type(stateful).__name__} has no codec")
     return state
 
 
-def _overlapping(state: Any, mine: Mapping[int, tuple[int, int, Any]], rank: int, size: int) -> Any:
-    """Of a ShardedOptimizer's state, what has elements of this rank's parts, and the residuals that it takes over."""
+def _overlapping(state: Any, own_shards: Mapping[int, tuple[int, int, Any]], rank: int, size: int) -> Any:
+    """Prunes a ShardedOptimizer's state to the shards that overlap this rank's, and the residuals that it takes
+    over."""
     if "shards" not in state:
         return state
     if "pycoll" in state and state["rank"] % size != rank:
         state = {**state, "pycoll": {**state["pycoll"], "residuals": {}}}
     shards = {
-        i: part for i, part in state["shards"].items() if i in mine and part[0] < mine[i][1] and mine[i][0] < part[1]
+        i: part
+        for i, part in state["shards"].items()
+        if i in own_shards and part[0] < own_shards[i][1] and own_shards[i][0] < part[1]
     }
     return {**state, "shards": shards}
 
 
 def _residuals(state: Any, rank: int, size: int) -> Any:
-    """Of a DistributedOptimizer's state, what `rank` takes over; that of rank 0 is needed for all the rest."""
+    """Prunes a DistributedOptimizer's state to the residuals that `rank` takes over. Rank 0's state is kept whole,
+    since it supplies everything else."""
     saved = state["pycoll"]
     if saved["rank"] == 0:
         return state
@@ -214,8 +239,8 @@ def _residuals(state: Any, rank: int, size: int) -> Any:
     return {"pycoll": saved}
 
 
-def _joined(states: list[Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """The state of an optimizer that is not sharded, from the parts of one that was."""
+def _unsharded_state(states: list[Any], optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+    """Assembles the state of an unsharded optimizer from the saved states of a sharded one."""
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     parts = by_parameter([state["shards"] for state in states])
     if any(i >= len(parameters) for i in parts):

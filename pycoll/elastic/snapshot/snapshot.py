@@ -226,7 +226,8 @@ class Snapshot:
         return self._writer.comm
 
     def _feedback(self) -> dict[str, Any]:
-        """The models' states of compression that were not passed, under names that no keyword can have."""
+        """Returns the models' compression states that were not passed explicitly, under names that no keyword can
+        have."""
         given = self._state.values()
         found = [state for state in feedback_of(given) if all(state is not stateful for stateful in given)]
         if not all(has_names(state) for state in found):
@@ -235,7 +236,8 @@ class Snapshot:
         return {f"feedback-{i}": state for i, state in enumerate(found) if has_names(state)}
 
     def _objects_in(self, saved: Saved, path: Path) -> dict[str, Any]:
-        """The objects that this rank loads. Raises InvalidArgument if the snapshot lacks one that was passed."""
+        """Returns the objects that this rank loads. Raises InvalidArgument if the snapshot lacks one that was
+        passed."""
         objects = {name: each for name, each in self._state.items() if name != gradients.NAME or saved.has(name)}
         for name in objects:
             if not saved.has(name):
@@ -246,13 +248,13 @@ class Snapshot:
             else:
                 lack = f"finds no residuals for the model's {type(state).__name__} in {path}"
                 warn_of_loss("Snapshot", self._comm.rank, f"{lack}, so they are not restored")
-        # Two ranks with the same random numbers would be one: those that are new keep their own.
+        # Ranks must not draw the same random numbers, so additional ranks keep their own state.
         if self._comm.rank >= saved.ranks:
             del objects["random"]
         return objects
 
     def _copy(self, step: int, batches: int | None) -> State:
-        """The state in host memory. No rank waits for another one here."""
+        """Copies the state to host memory. No rank waits for another one here."""
         states = {
             name: stateful.state_dict(batches) if name == "data" and batches is not None else stateful.state_dict()
             for name, stateful in (self._state | self._feedback()).items()
@@ -272,7 +274,7 @@ follower_of.register(Snapshot, lambda snapshot: snapshot._writer)
 
 
 def _check_directory(path: Path, rank: int) -> Path:
-    """Raises InvalidArgument where nothing was saved and nothing can be."""
+    """Returns `path`. Raises InvalidArgument if it is not a directory and cannot be created as one."""
     if not os.path.isdir(path) and (os.path.exists(path) or not os.path.isdir(path.parent)):  # noqa: PTH110, PTH112
         cause = os.strerror(errno.ENOTDIR if os.path.exists(path) else errno.ENOENT)  # noqa: PTH110
         raise InvalidArgument(f"Snapshot: rank {rank} cannot write to the directory {path}: {cause}")

@@ -1,4 +1,4 @@
-"""Files that go from one rank's folder to another's."""
+"""Copies files between the folders of different ranks."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ from ...comm import Communicator
 
 @dataclass(frozen=True)
 class Transfer:
-    """Of a file that has `bytes` on rank `source`, to rank `to`. The folder is where that rank finds it."""
+    """A copy of one file of `bytes` bytes from rank `source` to the folder `to_folder` on rank `to`."""
 
     name: str
     bytes: int
@@ -27,10 +27,10 @@ class Transfer:
 def transfer(
     comm: Communicator, transfers: Sequence[Transfer], source: Callable[[str], AbstractContextManager[IO[bytes]]]
 ) -> dict[int, str]:
-    """Makes them all, and returns those that were not made, by position, with the reason. Collective.
+    """Runs all transfers, and returns the reason for each one that was refused, by its index. Collective.
 
-    Every rank has the same list. A file is there as a whole or not at all; what it replaces is gone then.
-    source: opens one of this rank's files by its name.
+    Every rank passes the same list. Each file appears atomically, and replaces any older one of its name. source: opens
+    one of this rank's files by its name.
     """
     refused = {}
     for i, each in enumerate(transfers):
@@ -39,15 +39,15 @@ def transfer(
                 _allocate(_draft(each), each.bytes)
             except OSError as error:
                 refused[i] = f"rank {comm.rank} cannot store it in {each.to_folder}: {error.strerror}"
-    # Who finds no room says so before anything is on its way to him.
+    # A receiver without space reports that before anything is sent to it.
     for others in comm.allgather_object(refused):
         refused.update(others)
-    under_way = []
+    sends = []
     for i, each in enumerate(transfers):
         if i not in refused and each.bytes and each.source == comm.rank != each.to:
             with source(each.name) as original:
                 content = np.memmap(original, np.uint8, "c")
-            under_way.append(comm.send(content, each.to, tag=i, wait=False))
+            sends.append(comm.send(content, each.to, tag=i, wait=False))
     for i, each in enumerate(transfers):
         if i in refused or each.to != comm.rank:
             continue
@@ -59,7 +59,7 @@ def transfer(
         with _draft(each).open("rb+") as stream:
             os.fsync(stream.fileno())
         _draft(each).replace(each.to_folder / each.name)
-    for work in under_way:
+    for work in sends:
         work.wait()
     return refused
 
@@ -69,7 +69,7 @@ def _draft(each: Transfer) -> Path:
 
 
 def _allocate(path: Path, nbytes: int) -> None:
-    """A file with all of its room: one that is full later would end the process that writes to its memory."""
+    """Creates a file with all its space allocated: running out of space later would kill the process that maps it."""
     path.parent.mkdir(exist_ok=True)
     with path.open("wb") as stream:
         if nbytes:

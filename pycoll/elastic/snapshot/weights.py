@@ -12,40 +12,42 @@ from ..ownership import State
 _CHECKED = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
-def weights_among(names: Collection[str], things: Mapping[str, Any], only: Collection[str] | None = None) -> list[str]:
-    """The names that are of modules' parameters, or of `only` those parameters.
+def weights_among(names: Collection[str], objects: Mapping[str, Any], only: Collection[str] | None = None) -> list[str]:
+    """Returns the names among `names` that belong to modules' parameters, or to the parameters in `only`.
 
     Buffers do not count, since masks and observers hold infinities.
     """
-    chosen = {name: weight for name, weight in _parameters(things) if only is None or name in only}
+    chosen = {name: weight for name, weight in _parameters(objects) if only is None or name in only}
     # The shard of a DTensor has no name of its own, so all shards of its module stand for it.
     sharded = {name.partition(".")[0] for name, weight in chosen.items() if type(weight) is not torch.nn.Parameter}
-    shards = tuple(f"{what}.tensor " for what in sharded)
+    shards = tuple(f"{object_name}.tensor " for object_name in sharded)
     return [name for name in names if name in chosen or name.startswith(shards)]
 
 
-def infinite_weights(things: Mapping[str, Any]) -> set[str]:
-    """The parameters of which this rank's part has an infinity. Before training, those are masks."""
-    parts = {name: getattr(weight, "_local_tensor", weight) for name, weight in _parameters(things)}
+def infinite_weights(objects: Mapping[str, Any]) -> set[str]:
+    """Returns the parameters whose part on this rank has an infinity. Before training, those are masks."""
+    parts = {name: getattr(weight, "_local_tensor", weight) for name, weight in _parameters(objects)}
     return {name for name, part in parts.items() if not lacks_storage(part) and any(map(math.isinf, _extremes(part)))}
 
 
 def first_not_finite(state: State) -> tuple[str, str]:
-    """The names of one of this rank's weights with NaN, and of one with an infinity that is no known mask; or ""."""
+    """Returns the names of one of this rank's weights with NaN, and of one with an infinity that is not a known mask.
+    Either is "" if there is none."""
     tensors = state.share | state.others
     extremes = {name: _extremes(tensors[name]) for name in state.weights}
-    with_nan = (name for name, its in extremes.items() if any(map(math.isnan, its)))
-    infinite = (name for name, its in extremes.items() if any(map(math.isinf, its)) and name not in state.masks)
+    with_nan = (name for name, bounds in extremes.items() if any(map(math.isnan, bounds)))
+    infinite = (name for name, bounds in extremes.items() if any(map(math.isinf, bounds)) and name not in state.masks)
     return next(with_nan, ""), next(infinite, "")
 
 
-def _parameters(things: Mapping[str, Any]) -> Iterator[tuple[str, torch.nn.Parameter]]:
-    for what, thing in things.items():
-        if isinstance(thing, torch.nn.Module):
-            yield from thing.named_parameters(what, remove_duplicate=False)
+def _parameters(objects: Mapping[str, Any]) -> Iterator[tuple[str, torch.nn.Parameter]]:
+    for object_name, stateful in objects.items():
+        if isinstance(stateful, torch.nn.Module):
+            yield from stateful.named_parameters(object_name, remove_duplicate=False)
 
 
 def _extremes(tensor: torch.Tensor) -> list[float]:
-    """The minimum and the maximum propagate NaN, and need no array of flags."""
+    """Returns a tensor's minimum and maximum, which propagate NaN and need no array of flags; [] if it is empty or its
+    dtype is not checked."""
     values = torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
     return [each.item() for each in values.aminmax()] if values.numel() and values.dtype in _CHECKED else []

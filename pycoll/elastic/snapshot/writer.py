@@ -52,8 +52,8 @@ class Writer(Follower):
         self.run = Run()
         self.has_loaded = self._has_saved = False
         self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
-        self._has_warned = False  # of a rank that this communicator has lost
-        self._met = threading.Event()  # all ranks have called save() for the latest snapshot
+        self._has_warned = False  # about a rank that this communicator has lost
+        self._all_arrived = threading.Event()  # set once all ranks have called save() for the latest snapshot
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         self._logged: Error | None = None  # why the latest snapshot has failed, if that was only logged
@@ -74,7 +74,8 @@ class Writer(Follower):
             return False
         try:
             self.wait()
-        except PeerFailed as loss:  # It may notice one a step before the job does. If the job never does, it raises.
+        # The writer may notice a loss a step before the job does. It raises if the job never does.
+        except PeerFailed as loss:
             if self._has_warned or not self._survives_losses:
                 raise
             self._has_warned = True
@@ -85,7 +86,7 @@ class Writer(Follower):
         """Starts to write, after make_ready()."""
         self._has_saved, self.calls, self._logged = True, self.calls + 1, None
         _failed.discard(self)
-        self._met.clear()
+        self._all_arrived.clear()
         self._thread = start_thread(
             f"Snapshot of step {state.step} of rank {self.comm.rank}", lambda: self._write(state)
         )
@@ -96,13 +97,13 @@ class Writer(Follower):
         return self._thread is not None and self._thread.is_alive()
 
     def wait(self) -> None:
-        """As Snapshot.wait()."""
+        """Implements Snapshot.wait()."""
         thread = self._thread
         if thread:
             begin = time.monotonic()
             thread.join(wait_limit(self.comm.timeout))
-            if not self._met.is_set():  # the thread is about to give up, and knows who has not come
-                thread.join(_LAST_SECONDS)
+            if not self._all_arrived.is_set():  # The thread is about to time out, and will name the missing ranks.
+                thread.join(_GRACE_SECONDS)
             if thread.is_alive():
                 seconds = time.monotonic() - begin
                 raise Timeout(
@@ -116,7 +117,7 @@ class Writer(Follower):
             raise error
 
     def close(self) -> None:
-        """As Snapshot.close()."""
+        """Implements Snapshot.close()."""
         try:
             self.wait()
             if self._has_saved and self.comm.node_rank == 0 and not self.comm.closed:
@@ -132,13 +133,13 @@ class Writer(Follower):
             self.comm.close()
 
     def _write(self, state: State) -> None:
-        """The body of the thread."""
+        """Writes one snapshot and stores any error. Runs in the background thread."""
         context, errors = self._not_saved(state.step), (MismatchError, PeerFailed, Timeout)
         try:
             with error_context(context, errors):
                 with error_context("all ranks must call save()", errors), agreement(self.comm, "Snapshot.save"):
                     pass
-                self._met.set()
+                self._all_arrived.set()
                 if self._folders is None:
                     disk = Folder(self.comm, self.path, self._keep, keys=self._keys)
                     self._folders = disk, peer_memory(self.comm, self.path)
@@ -147,7 +148,7 @@ class Writer(Follower):
             self._fail(Error(f"{context}: {error}"))
         except Error as error:
             self._fail(error)
-        except Exception as error:  # of this rank alone: the others wait for it
+        except Exception as error:  # Only this rank has failed, and the others are waiting for it.
             announce(self.comm, error)
             failure = Error(f"{context}: rank {self.comm.rank} failed: {describe(error)}")
             failure.__cause__ = error
@@ -170,27 +171,29 @@ class Writer(Follower):
         self.move(change.comm)
 
     def abandon(self, why: str) -> None:
-        if self.is_writing and not self._met.is_set():
+        if self.is_writing and not self._all_arrived.is_set():
             abort(self.comm, why)
 
     def extra_state(self, *, is_member: bool) -> dict[str, Any]:
-        """The Snapshot's keyword arguments. A newcomer that has called load() needs them, as its disk may lack them."""
+        """Returns the objects passed to the Snapshot by keyword. A newcomer that has called load() needs them, as its
+        disk may lack them."""
         return self._others if is_member or self.has_loaded else {}
 
     def move(self, job: Any) -> None:
-        """As Snapshot.move()."""
+        """Implements Snapshot.move()."""
         self._switch(job)
         if lineage_of(job) is not self.lineage:
             self.lineage, self._continuing = lineage_of(job), _weakly(job)
         self.run.share(job)
 
     def follow(self) -> None:
-        """Switches to the ranks that have the state now, if they are other ones. Collective."""
-        if not self.comm.closed and (comm := self._changed()):
+        """Switches to the ranks that have the state now, if they have changed. Collective."""
+        if not self.comm.closed and (comm := self._changed_comm()):
             self._switch(comm, confirmed=self._survives_losses)
 
     def _switch(self, comm: Communicator, *, confirmed: bool = False) -> None:
-        """Goes on with the ranks of `comm`. Collective over them. confirmed: all survivors of a loss do, or none."""
+        """Switches to the ranks of `comm`. Collective over them. confirmed: either all survivors of a loss switch, or
+        none."""
         if not set(self.comm.members) <= set(comm.members):
             self.abandon("goes on without a rank that has not called save()")
         try:
@@ -215,8 +218,8 @@ class Writer(Follower):
     def _survives_losses(self) -> bool:
         return self._optimizer is not None or expects_losses(self.lineage.current or self.comm)
 
-    def _changed(self) -> Communicator | None:
-        """The communicator of the ranks that have the state now, if they are other ones. Collective.
+    def _changed_comm(self) -> Communicator | None:
+        """Returns the communicator of the ranks that have the state now, or None if they have not changed. Collective.
 
         An optimizer and the job each notice a loss in their own next operation, and all survivors alike. The state is
         divided among the optimizer's ranks, so those count.
@@ -232,24 +235,25 @@ class Writer(Follower):
 
 
 def _weakly(comm: Any) -> Callable[[], ContinuingCommunicator | None]:
-    """A strong reference would keep a dropped communicator open."""
+    """Returns a weak reference to a ContinuingCommunicator, else a function that returns None. A strong reference would
+    keep a dropped communicator open."""
     return weakref.ref(comm) if isinstance(comm, ContinuingCommunicator) else lambda: None
 
 
-_LAST_SECONDS = 10.0  # that a thread gets to find out which ranks have not called save()
+_GRACE_SECONDS = 10.0  # extra time for a thread to find out which ranks have not called save()
 
 #: The writers of this process that may have something to write.
 _live: weakref.WeakSet[Writer] = weakref.WeakSet()
-#: Those whose error the program has not seen. They are held, since it may drop them.
+#: Writers whose error the program has not seen. The references are strong, since the program may drop its own.
 _failed: set[Writer] = set()
-#: For each directory, the id() of the one that was last asked to save there.
+#: For each directory, the id() of the writer that was last asked to save there.
 _last_to_save: dict[Path, int] = {}
-#: Their threads, with timeouts. One that is inside torch while Python finalizes would abort the process.
+#: The writers' threads, with timeouts. A thread that is inside torch while Python finalizes would abort the process.
 _threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
 
 
 def _forget() -> None:
-    """A fork has none of its parent's snapshots."""
+    """Clears the writers in a forked child, which must not finish its parent's snapshots."""
     _live.clear()
     _threads.clear()
 
@@ -259,7 +263,7 @@ os.register_at_fork(after_in_child=_forget)
 
 @atexit.register
 def _finish() -> None:
-    """A program that ends with code 0 has its last snapshot."""
+    """Finishes pending snapshots at exit, so that a program that ends with code 0 has its last one."""
     if (cause := uncaught_exception() or childs_error()) is None:
         for writer in list(_live):
             try:

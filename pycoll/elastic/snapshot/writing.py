@@ -1,7 +1,7 @@
-"""Writes a snapshot: what all ranks do together in the background, on a communicator of their own.
+"""Writes a snapshot. All ranks do this together in the background, on a communicator of their own.
 
-Each rank writes its part and brings it to the disk. Only once all have, the snapshot gets its name; only once it has
-that everywhere, older ones are removed. So one is complete at any moment, whoever ends when.
+Each rank writes and syncs its part. The snapshot gets its final name only once all have done so, and older ones are
+removed only once it has that name everywhere. So a complete one exists whenever any process dies.
 """
 
 from collections.abc import Iterator
@@ -39,56 +39,56 @@ from .weights import first_not_finite
 
 
 def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State, run: Run) -> None:
-    """Collective. Where it raises, the snapshots before are there as they were.
+    """Writes one snapshot and removes old ones. Collective. If it raises, the earlier snapshots are unchanged.
 
-    Raises Refusal that says who could not write and why, or MismatchError where ranks save different steps, on all
+    Raises Refusal that says which rank could not write and why, or MismatchError if ranks save different steps, on all
     ranks; PeerFailed or Timeout.
     """
     with agreement(comm, "Snapshot") as facts:
         facts.update({"the step": state.step, "what all ranks have": state.common})
     is_first = run.begin(comm)
-    led = [folder for folder in (disk, memory) if folder and folder.leads]
+    led_folders = [folder for folder in (disk, memory) if folder and folder.leads]
     with all_or_none(comm, "read", disk.path):
-        numbers = [number_of(name) for folder in led for name in snapshots_in(folder.path)]
+        numbers = [number_of(name) for folder in led_folders for name in snapshots_in(folder.path)]
         names, marked = (complete_in(disk.path), not_finite_in(disk.path)) if disk.leads else ([], [])
-        ours = [name for name, its in runs_in(disk.path).items() if its == run.id] if disk.leads else []
-        mine = max(numbers, default=0), names, ours, [*marked, *run.damaged], first_not_finite(state)
-    highest, every, of_run, known, not_finite = zip(*comm.allgather_object(mine), strict=True)
-    name, complete = name_of(max(highest) + 1, state.step), {name for names in every for name in names}
+        ours = [name for name, run_id in runs_in(disk.path).items() if run_id == run.id] if disk.leads else []
+        report = max(numbers, default=0), names, ours, [*marked, *run.damaged], first_not_finite(state)
+    highest, all_names, of_run, all_bad, not_finite = zip(*comm.allgather_object(report), strict=True)
+    name, complete = name_of(max(highest) + 1, state.step), {name for names in all_names for name in names}
     own = {name for names in of_run for name in names}
     if is_first and complete and comm.rank == 0:
         text = "Snapshot: %s has snapshots of another run; they are kept, and have to be moved before this one resumes"
         log.warning(text, disk.path)
-    bad, weight = {name for names in known for name in names}, run.diverged_weight(state.step, not_finite)
+    bad, weight = {name for names in all_bad for name in names}, run.diverged_weight(state.step, not_finite)
     if weight:
         bad.add(name)
         if comm.rank == 0 and own - bad:
             text = "Snapshot: '%s' is not finite at step %d, so %s is kept, and load() prefers it"
             log.warning(text, weight, state.step, max(own - bad, key=number_of))
-    for folder in led:
-        with _tidying(comm, folder):
+    for folder in led_folders:
+        with _warn_if_removal_fails(comm, folder):
             folder.remove_all_but(complete, 0 if folder is disk else max(highest))
     part = part_of(comm, state)
     try:
         _write_all(comm, disk, memory, name, part, run=run, is_finite=not weight)
         record(comm, "snapshot written", folder=disk.path / name, step=state.step, encrypted=bool(disk.keys.writer))
-        for folder in led:
-            with _tidying(comm, folder):
+        for folder in led_folders:
+            with _warn_if_removal_fails(comm, folder):
                 if folder is memory:
-                    folder.begin(name)  # where there was no room, it has nothing
+                    folder.begin(name)  # The folder is empty if there was no space for replicas.
                     folder.finish(name)
                 folder.remove_old({*own, name}, bad)
     except Refusal:
-        for folder in led:
+        for folder in led_folders:
             folder.discard(name)
         raise
     finally:
-        for folder in led:
+        for folder in led_folders:
             folder.end()
 
 
 @contextmanager
-def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
+def _warn_if_removal_fails(comm: Communicator, folder: Folder) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -98,7 +98,7 @@ def _tidying(comm: Communicator, folder: Folder) -> Iterator[None]:
 def _write_all(
     comm: Communicator, disk: Folder, memory: Folder | None, name: str, part: Tensors, *, run: Run, is_finite: bool
 ) -> None:
-    """Until the snapshot is complete on disks."""
+    """Writes all files of a snapshot, and gives it its final name on disk. Collective."""
     folder = disk.unfinished(name)
     encryption, data_key = _new_key(comm, disk.keys, name)
     with all_or_none(comm, "write to", folder):
@@ -113,27 +113,28 @@ def _write_all(
     parts = comm.allgather_object(files)
     if memory:
         keep_for_peers(comm, disk, memory, name, parts)
-    everything, tables = comm.gather_object(written), {}
+    all_written, tables = comm.gather_object(written), {}
     with all_or_none(comm, "write to", folder):
-        if everything:
-            tables[METADATA] = _metadata(folder, everything, data_key)
-            about = {file: about for each in parts for file, about in each.items()}
-            about[METADATA] = File.at(folder / METADATA)
-            manifest = Manifest(step_of(name), comm.size, about, encryption, run.id or "")
+        if all_written:
+            tables[METADATA] = _metadata(folder, all_written, data_key)
+            entries = {file: entry for each in parts for file, entry in each.items()}
+            entries[METADATA] = File.at(folder / METADATA)
+            manifest = Manifest(step_of(name), comm.size, entries, encryption, run.id or "")
             tables[MANIFEST] = (manifest.tagged(data_key) if data_key else manifest).text().encode()
     tables = comm.broadcast_object(tables)
     with all_or_none(comm, "write to", folder):
         if disk.leads:
             for file, content in tables.items():
                 put(folder / file, content)
-    # All that it consists of is on disks now: from the first name on that is given, it is complete.
+    # All files are on disk now, so the snapshot is complete as soon as any node renames it.
     with all_or_none(comm, "give its name to", folder):
         if disk.leads:
             disk.finish(name)
 
 
 def _new_key(comm: Communicator, keys: Keys, name: str) -> tuple[Encryption | None, Cipher | None]:
-    """The data key of a snapshot, if it is encrypted. It travels wrapped, as it is stored. Collective."""
+    """Returns a new data key, wrapped and unwrapped; None twice without encryption. The key is broadcast in its wrapped
+    form, as it is stored. Collective."""
     if not keys.writer:
         return None, None
     wrapped = comm.broadcast_object(keys.writer.wrap(Cipher()))
@@ -144,8 +145,8 @@ def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Ciphe
     """Writes tensors as torch.distributed.checkpoint does; returns its plan, and where it put them."""
     nested: dict[str, Tensors] = {}
     for name, tensor in part.items():
-        what, _, way = name.partition(".")
-        nested.setdefault(what, {})[way] = tensor
+        object_name, _, key = name.partition(".")
+        nested.setdefault(object_name, {})[key] = tensor
     planner, writer = DefaultSavePlanner(), _writer(folder, data_key)
     planner.set_up_planner(state_dict=nested, is_coordinator=True)
     plans = [SavePlan([])] * comm.size
@@ -155,7 +156,7 @@ def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Ciphe
 
 
 def _metadata(folder: Path, written: list[tuple[Any, Any]], data_key: Cipher | None) -> bytes:
-    """The table of what all ranks have written."""
+    """Writes and returns torch's metadata file, which lists what all ranks have written."""
     plans, results = zip(*written, strict=True)
     _, metadata = DefaultSavePlanner().create_global_plan(list(plans))
     _writer(folder, data_key).finish(metadata, list(results))
@@ -163,7 +164,7 @@ def _metadata(folder: Path, written: list[tuple[Any, Any]], data_key: Cipher | N
 
 
 def _writer(folder: Path, data_key: Cipher | None) -> FileSystemWriter:
-    # All is in host memory. An encrypted file is complete only after torch would have brought it to the disk.
+    # All tensors are in host memory. An encrypted file is complete only after the point at which torch would sync it.
     writer = FileSystemWriter(folder, sync_files=not data_key, per_thread_copy_ahead=0)
     if data_key:
         writer.fs = _EncryptingFiles(data_key)
