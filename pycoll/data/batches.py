@@ -22,7 +22,10 @@ from .shards import fractions
 
 @dataclass(frozen=True)
 class Move:
-    """How batches go on with other members. uncounted: what each has taken since the last average of gradients."""
+    """How batches continue after a change of members.
+
+    uncounted: the samples that each member has taken since gradients were last averaged.
+    """
 
     position: Position
     members: list[int]
@@ -64,7 +67,7 @@ class Batches:
     """
 
     _is_resuming = False  # from load_state_dict() until the next pass
-    _is_in_order = True  # Its loader delivers batches as it has taken them.
+    _is_in_order = True  # Its loader delivers batches in the order in which it took them.
 
     def __init__(
         self,
@@ -152,10 +155,10 @@ class Batches:
         Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of other samples.
         """
         saved = Entries("Batches", lift_batches(state), self._cursor.rank).versioned()
-        for what, mine in (("count", self._epochs.count), ("seed", self._epochs.seed)):
-            if not np.array_equal(saved.get(what), mine):
+        for key, expected in (("count", self._epochs.count), ("seed", self._epochs.seed)):
+            if not np.array_equal(saved.get(key), expected):
                 raise InvalidArgument(
-                    f"Batches: the checkpoint's {what} is {state[what]!r}, but this sampler's is {mine}"
+                    f"Batches: the checkpoint's {key} is {state[key]!r}, but this sampler's is {expected}"
                 )
         epoch, done = saved.whole("epoch"), saved.whole("done")
         places = saved.wholes("again", self._epochs.count)
@@ -193,12 +196,12 @@ class Cursor(Follower):
         self.reset(Plan(epochs, Position(0, 0, []), comm.members, weights))
 
     def reset(self, plan: Plan) -> None:
-        """Goes on with `plan`, and forgets what was taken before."""
+        """Switches to `plan`, and forgets which samples were taken before."""
         self.ledger = Ledger(plan, self.member)
         self.follow(plan)
 
     def follow(self, plan: Plan) -> None:
-        """Goes on with `plan`."""
+        """Switches to `plan`, and keeps the ledger of the samples taken so far."""
         self.plan = plan if len(plan) else plan.at(plan.position(0))
         self.ledger.follow(self.plan)
         self.epoch = self.plan.epoch
@@ -209,14 +212,14 @@ class Cursor(Follower):
         return self.plan.position(self.used)
 
     def begin_pass(self) -> None:
-        """Starts an iteration. What an earlier loader had prefetched and not delivered comes again."""
+        """Starts an iteration. Batches that an earlier loader prefetched and did not deliver are yielded again."""
         if self.used == len(self.plan):
             self.follow(self.plan.at(self.position()))
         self.handed, self.pass_begin, self.epoch = self.used, self.used, self.plan.epoch
 
     @property
     def prefetched(self) -> int:
-        """Batches that a loader has taken and not delivered yet."""
+        """The number of batches that a loader has taken and not delivered yet."""
         return self.handed - self.used
 
     def is_ready(self) -> bool:
@@ -246,7 +249,8 @@ class Cursor(Follower):
             raise InvalidArgument(f"Batches: a batch has {batch} samples, wanted one for each of {size} ranks")
 
     def plan_move(self, comm: Communicator, prefetched: int) -> Move:
-        """Divides the rest of the epoch among the ranks of `comm`. prefetched: the most that a rank has."""
+        """Divides the rest of the epoch among the ranks of `comm`. prefetched: the most batches that any rank has
+        prefetched."""
         old = self.plan
         uncounted = self.ledger.uncounted(self.used)
         end = min(max(self.used + prefetched, len(old.fixed)), len(old))

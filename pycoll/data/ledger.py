@@ -1,4 +1,4 @@
-"""Which of the samples that members have taken are in an average of gradients. A lost member's others come again."""
+"""Tracks which samples have contributed to an average of gradients. A lost member's other samples are repeated."""
 
 import threading
 import time
@@ -8,8 +8,8 @@ from collections.abc import Collection
 
 from .plan import Plan, Shares
 
-_PASSES = 4096  # that are remembered: a step, or the wait for the next move, spans fewer epochs
-_AHEAD = 1024  # batches that a loop may take between its last backward pass and the step
+_MAX_PLANS = 4096  # that a ledger keeps: a step, or the wait for the next move, spans fewer epochs
+_MAX_UNCOUNTED_BATCHES = 1024  # that a loop may take between its last backward pass and the step
 
 _ledgers: weakref.WeakSet[Ledger] = weakref.WeakSet()
 _lock = threading.Lock()  # ranks may be threads
@@ -27,36 +27,36 @@ def note_average(member: int, members: Collection[int], backward_ns: int | None)
 
 
 class Ledger:
-    """Of one member's Batches, whose batches it numbers from 0 on, through all plans.
+    """Records which batches of one member's Batches have been averaged. It numbers them from 0, across all plans.
 
     earlier: samples that were taken before and are in no average yet. averages: whether averages are reported; if not,
-    each batch is taken for a step.
+    each batch counts as one step.
     """
 
     def __init__(self, plan: Plan, member: int, earlier: Shares | None = None, averages: bool = False) -> None:
         self.member, self.averages = member, averages
         self.lost: set[int] = set()
         self._earlier = dict(earlier or {})
-        self._plans = deque([(0, plan)], _PASSES)  # each with the number of its first batch
+        self._plans = deque([(0, plan)], _MAX_PLANS)  # each with the number of its first batch
         self._taken = 0
-        self._taken_ns: deque[int] = deque(maxlen=_AHEAD)  # of the batches since the last average
+        self._taken_ns: deque[int] = deque(maxlen=_MAX_UNCOUNTED_BATCHES)  # of the batches since the last average
         self._counted: dict[int, int] = {}  # by member, the number of its first batch that is in no average
         with _lock:
             _ledgers.add(self)
 
     def follow(self, plan: Plan) -> None:
-        """The next batches are of this plan."""
+        """Notes that the next batches come from `plan`."""
         if self._plans[-1][0] == self._taken:
             self._plans.pop()
         self._plans.append((self._taken, plan))
 
     def take(self) -> None:
-        """The loop has got one more batch."""
+        """Notes that the training loop has received one more batch."""
         self._taken += 1
         self._taken_ns.append(time.perf_counter_ns())
 
     def count(self, members: Collection[int], backward_ns: int | None = None) -> None:
-        """What these members have taken counts, up to that time."""
+        """Marks the batches that `members` took up to the time `backward_ns` as averaged; by default all of them."""
         while self._taken_ns and (backward_ns is None or self._taken_ns[0] <= backward_ns):
             self._taken_ns.popleft()
         self.averages = True
@@ -66,19 +66,19 @@ class Ledger:
             del self._earlier[member]
 
     def lose(self, members: Collection[int], used: int) -> None:
-        """These had no part in the step that ended after `used` batches of the latest plan."""
+        """Notes that `members` took no part in the step that ended after `used` batches of the latest plan."""
         last = max(self._plans[-1][0] + used - 1, 0)
         for member in members:
             self._counted[member] = min(self._counted.get(member, 0 if self.averages else last), last)
         self.lost.update(members)
 
     def uncounted(self, used: int) -> Shares:
-        """Each member's samples that are in no average, after `used` batches of the latest plan."""
+        """Returns each member's samples that are in no average, after `used` batches of the latest plan."""
         known = self._plans[-1][1].members if self.averages else self.lost
         return {member: self._uncounted(member, used) for member in known}
 
     def owed(self, used: int) -> list[int]:
-        """Those of the members that are lost."""
+        """Returns the lost members' samples that are in no average, and so must be repeated."""
         return [sample for member in sorted(self.lost) for sample in self._uncounted(member, used)]
 
     def _uncounted(self, member: int, used: int) -> list[int]:

@@ -1,7 +1,7 @@
 """What Batches must know of the torch DataLoader that iterates over it, so that a run can resume at any batch.
 
 A DataLoader tells its sampler nothing, but it takes batches ahead of the loop, and draws a seed for its workers from
-torch's generator whenever an iteration begins. So Batches looks who is calling.
+torch's generator whenever an iteration begins. So Batches inspects its caller's frame.
 """
 
 import hashlib
@@ -15,12 +15,12 @@ import numpy as np
 from ..runtime.torch_internals.data_loader import calling_loader
 from .plan import Position
 
-#: Loaders that have a generator of ours until they ask for their first batch.
-_lent: weakref.WeakSet[Any] = weakref.WeakSet()
+#: Loaders that were given a temporary generator, which they keep until they ask for their first batch.
+_with_temporary_generator: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def loader_of(sampler: object, caller: FrameType, start: Position, member: int) -> Loader | None:
-    """The DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, if it is one."""
+    """Returns the DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, or None."""
     loader = calling_loader(sampler, caller)
     return None if loader is None else Loader(loader, start, member)
 
@@ -38,21 +38,21 @@ class Loader:
         # The seed is part of the generator's state, so a resumed run has the same.
         self._seed = torch.initial_seed()
         self._seeds_workers = bool(self.prefetches) and loader.generator is None and loader.worker_init_fn is None
-        # Every run makes this draw at the start of an epoch, or with persistent workers of the first. Anywhere else
-        # only a resumed run would, and its dropout would differ from then on.
+        # Every run draws the workers' seed at the start of each epoch, or only of the first one with persistent
+        # workers. At any other point only a resumed run would draw it, and its dropout would differ from then on.
         if loader.generator is None and (start.done or (start.epoch and loader.persistent_workers)):
             loader.generator = torch.Generator().manual_seed(_hash(self._seed, start.epoch, start.done, member))
-            _lent.add(loader)
+            _with_temporary_generator.add(loader)
 
     def begin(self) -> None:
-        """The loader has drawn its seed."""
+        """Removes the temporary generator, if there is one. Called once the loader has drawn its seed."""
         loader = self._loader()
-        if loader is not None and loader in _lent:
-            _lent.discard(loader)
+        if loader is not None and loader in _with_temporary_generator:
+            _with_temporary_generator.discard(loader)
             loader.generator = None
 
     def task(self, samples: list[int], epoch: int) -> list[int]:
-        """The samples as the loader is to send them to a worker."""
+        """Returns the samples in the form in which the loader sends them to a worker, with a seed if one is needed."""
         return _Seeded(samples, _hash(self._seed, epoch, samples)) if self._seeds_workers else samples
 
 

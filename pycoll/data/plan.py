@@ -13,7 +13,8 @@ Shares = dict[int, list[int]]
 
 
 class Position(NamedTuple):
-    """An epoch consists of all samples in its order and then those in `again`; the first `done` of these are taken."""
+    """A position in an epoch, which consists of all samples in its order, followed by those in `again`. The first
+    `done` of these have been taken."""
 
     epoch: int
     done: int
@@ -32,20 +33,20 @@ class Epochs:
     _latest: tuple[int, np.ndarray] | None = field(default=None, repr=False)
 
     def order(self, epoch: int) -> np.ndarray:
-        """All samples, int64[count]."""
+        """Returns all samples in the order of `epoch`, int64[count]."""
         if self._latest is None or self._latest[0] != epoch:
             shuffled = np.random.default_rng([self.seed, epoch]).permutation if self.shuffle else np.arange
             self._latest = epoch, shuffled(self.count)
         return self._latest[1]
 
     def samples(self, position: Position, places: range) -> list[int]:
-        """The samples at these places of an epoch; behind its end it begins again."""
+        """Returns the samples at the indices `places` of an epoch. Indices past its end wrap around."""
         order, total = self.order(position.epoch), self.count + len(position.again)
         wrapped = (place % total for place in places)
         return [int(order[i]) if i < self.count else position.again[i - self.count] for i in wrapped]
 
     def ends(self, done: int, total: int, ranks: int) -> list[int]:
-        """Where each batch ends that begins at `done` or after, of so many samples."""
+        """Returns the end index of each batch from index `done` on, in an epoch of `total` samples."""
         whole, rest = divmod(max(total - done, 0), self.batch)
         ends = [done + (i + 1) * self.batch for i in range(whole)]
         if rest and self.last == "wrap":
@@ -84,11 +85,11 @@ class Plan:
         return len(self.fixed) + len(self._ends) - 1
 
     def at(self, start: Position, defers: bool = False) -> Plan:
-        """Another plan for the same members."""
+        """Returns a plan for the same members and weights that begins at `start`."""
         return Plan(self._epochs, start, self.members, self.weights, defers=defers)
 
     def share(self, number: int, member: int, wraps: bool = True) -> list[int]:
-        """A member's samples in a batch. wraps: also those that only fill the batch up."""
+        """Returns a member's samples in batch `number`. wraps: include the samples that only pad the batch."""
         if number < len(self.fixed):
             return list(self.fixed[number][member])
         begin, end = self._ends[number - len(self.fixed) : number - len(self.fixed) + 2]
@@ -99,27 +100,29 @@ class Plan:
         return self._epochs.samples(self._start, range(begin + extra.start + rank, stop))
 
     def shares(self, number: int) -> Shares:
-        """All members' samples in a batch."""
+        """Returns all members' samples in batch `number`."""
         return {member: self.share(number, member) for member in self.members}
 
     def position(self, taken: int, owed: Sequence[int] = ()) -> Position:
-        """After so many batches, if `owed` have to come again. After the last one, the next epoch begins."""
+        """Returns the position after `taken` batches, with the samples in `owed` to be repeated. After the last batch,
+        this is the start of the next epoch, unless samples are owed."""
         if taken == len(self) and not owed:
             return Position(self.epoch + 1, 0, self._deferred)
         fixed = [sample for shares in self.fixed[taken:] for share in shares.values() for sample in share]
         return self.inside(taken, [*fixed, *owed])
 
     def inside(self, taken: int, owed: Sequence[int] = ()) -> Position:
-        """The same in this epoch, and with all fixed batches as if they were taken."""
+        """Returns the position after `taken` batches without leaving this epoch. All fixed batches count as taken."""
         done = min(self._ends[max(taken - len(self.fixed), 0)], self._total)
         return Position(self.epoch, done, [*self._start.again, *owed])
 
     def fill(self, fixed: Sequence[Shares], position: Position, members: Sequence[int]) -> Position:
-        """Gives members who have no share in fixed batches the samples that follow `position`; returns what is then."""
+        """Gives the samples after `position` to members that have no share in the fixed batches, and returns the new
+        position."""
         lacking = [(shares, member) for shares in fixed for member in members if member not in shares]
         done, total = position.done, self._epochs.count + len(position.again)
-        each = max(min(self._epochs.batch // len(members), (total - done) // max(len(lacking), 1)), 1)
+        per_member = max(min(self._epochs.batch // len(members), (total - done) // max(len(lacking), 1)), 1)
         for shares, member in lacking:
-            shares[member] = self._epochs.samples(position, range(done, done + each))
-            done += each
+            shares[member] = self._epochs.samples(position, range(done, done + per_member))
+            done += per_member
         return position._replace(done=min(done, total))

@@ -92,13 +92,13 @@ def scale(samples: int, comm: Communicator | None = None) -> float:
     return float(comm.size * samples / total) if total else 0.0
 
 
-def fractions(what: str, parts: int, weights: Sequence[float] | None) -> Any:
-    """The weights as float64[parts], with a sum of 1. Raises InvalidArgument."""
+def fractions(caller: str, parts: int, weights: Sequence[float] | None) -> Any:
+    """Returns the weights as float64[parts], normalized to a sum of 1. Raises InvalidArgument."""
     if weights is None:
         return np.full(parts, 1 / parts)
     numbers = np.asarray(weights, np.float64)
     if numbers.shape != (parts,) or not (numbers > 0).all() or not np.isfinite(numbers).all():
-        raise InvalidArgument(f"{what}: weights are {list(weights)}, wanted {parts} positive numbers")
+        raise InvalidArgument(f"{caller}: weights are {list(weights)}, wanted {parts} positive numbers")
     return numbers / numbers.sum()
 
 
