@@ -11,7 +11,7 @@ from .units import duration, size
 
 
 def shares_of(sums: Mapping[str, Any]) -> dict[str, float]:
-    """Of the elapsed time: compute, waiting, wire, codec; they add up to 1.
+    """Returns the shares of the elapsed time spent on compute, waiting, wire and codec. They add up to 1.
 
     Codecs count with all their processor time, since what runs in the background may take the program's own core. The
     rest of an operation counts as far as the program has waited for it, in the proportions of its phases.
@@ -30,18 +30,18 @@ def _exposed_codec_time(sums: Mapping[str, Any]) -> float:
 
 
 def breakdown(reports: Sequence[Report]) -> list[str]:
-    """Means over the ranks."""
+    """Returns the lines that say where the time went, as means over the ranks."""
     mean = {name: sum(report.sums[name] for report in reports) / len(reports) for name in ALL_SUMS}
     waited_for = Counter[int]()
     for report in reports:
         waited_for.update(dict(report.sums["waited_for"]))
     all_waits = max(sum(waited_for.values()), 1)
-    whom = ", ".join(f"rank {rank} ({spent / all_waits:.0%})" for rank, spent in waited_for.most_common(3))
+    awaited_ranks = ", ".join(f"rank {rank} ({spent / all_waits:.0%})" for rank, spent in waited_for.most_common(3))
     background, noticeable = mean["codec_time"] - _exposed_codec_time(mean), mean["elapsed"] / 1000
     hidden, steps = mean["time"] - mean["exposed"] - background, max(report.steps for report in reports)
     notes = {
         "compute": f"hiding {duration(hidden)} of communication" if hidden > noticeable else "",
-        "waiting": f"for {whom}" if whom else "",
+        "waiting": f"for {awaited_ranks}" if awaited_ranks else "",
         "wire": f"{size(mean['wire_bytes'])} sent per rank in {counted(round(mean['calls']), 'operation')}",
         "codec": f"{duration(background)} of it in the background" if background > noticeable else "",
     }

@@ -13,73 +13,75 @@ from ..security.key import Key
 from . import clock
 from .monitor import LOCAL_KEY, Address
 
-_AT_ONCE = 64  # monitors
+_MAX_CONCURRENT = 64  # monitors that are queried at once
 
 
 class _Connection:
     def __init__(self, name: str, call: Call) -> None:
         self.name, self.call = name, call
-        self.trusted = False  # it has proven itself, so it is the one that was meant
-        self.round = 0  # of the request that it has not answered; 0: none
+        self.trusted = False  # The peer has authenticated itself, so it is the intended monitor.
+        self.round = 0  # the round of the unanswered request; 0 if there is none
 
 
 class Client:
-    """Keeps its connections until close(). by_port: also for monitors of this machine, to show them a certificate."""
+    """A client of many monitors, which keeps its connections until close(). by_port: use TCP also for monitors on this
+    machine, to present a certificate."""
 
     def __init__(self, *, by_port: bool = False) -> None:
         self._by_port = by_port
-        self.denial = ""  # the last that a secure monitor has given
+        self.denial = ""  # the reason of the latest refusal by a secure monitor
         self._selector = selectors.DefaultSelector()
         self._connections: dict[str, list[_Connection]] = {}  # several while it is not known which address works
         self._round, self._deadline = 0, 0.0
         self._request: bytes | Mapping[str, bytes] = b""
-        self._open: set[str] = set()
-        self._parted: set[str] = set()  # to which this client has hung up
+        self._awaited: set[str] = set()
+        self._disconnected: set[str] = set()  # monitors whose connections this client has closed
         self._answers: dict[str, bytes] = {}
         self.answered = 0.0  # time.monotonic() of the last answer
 
     def ask(
         self, addresses: Iterable[Address], request: bytes | Mapping[str, bytes], seconds: float
     ) -> dict[str, bytes]:
-        """The answers that came in time, by the monitors' names. request: for all, or for each name.
+        """Sends a request to monitors, and returns the answers that arrived within `seconds`, by the monitors' names.
 
-        Many are asked in turns, each of which has the seconds, and their connections are not kept.
+        request: one for all, or one for each name. Many monitors are queried in batches, each with its own `seconds`,
+        and their connections are not kept.
         """
-        if len(addresses := list(addresses)) <= _AT_ONCE:
+        if len(addresses := list(addresses)) <= _MAX_CONCURRENT:
             return self._ask(addresses, request, seconds)
         answers: dict[str, bytes] = {}
-        for first in range(0, len(addresses), _AT_ONCE):
-            answers |= self._ask(addresses[first : first + _AT_ONCE], request, seconds)
+        for first in range(0, len(addresses), _MAX_CONCURRENT):
+            answers |= self._ask(addresses[first : first + _MAX_CONCURRENT], request, seconds)
             self.keep(())
         return answers
 
     def keep(self, names: Collection[str]) -> None:
-        """Closes the connections to all other monitors."""
-        for name, several in self._connections.items():
-            for connection in list(several) if name not in names else ():
-                self._parted.add(name)
+        """Closes the connections to all monitors that are not in `names`."""
+        for name, candidates in self._connections.items():
+            for connection in list(candidates) if name not in names else ():
+                self._disconnected.add(name)
                 self._drop(connection)
 
     def _ask(self, addresses: list[Address], request: bytes | Mapping[str, bytes], seconds: float) -> dict[str, bytes]:
         self._round, self._request, self._deadline = self._round + 1, request, time.monotonic() + seconds
-        self._answers, self._open = {}, set()
+        self._answers, self._awaited = {}, set()
         for address in addresses:
             if not self._connections.get(address.name):
                 self._dial(address)
             for connection in list(self._connections[address.name]):
-                self._open.add(address.name)
+                self._awaited.add(address.name)
                 self._advance(connection, 0)
-        while self._open and (left := self._deadline - time.monotonic()) > 0:
+        while self._awaited and (left := self._deadline - time.monotonic()) > 0:
             for key, events in self._selector.select(left):
                 self._advance(key.data, events)
         return self._answers
 
     def has_ended(self, address: Address) -> bool:
-        """Of one that was asked: nothing is there, as against something that does not answer."""
-        return not self._connections.get(address.name) and address.name not in self._parted
+        """Whether a monitor that was queried has gone, as opposed to being present and not answering."""
+        return not self._connections.get(address.name) and address.name not in self._disconnected
 
     def sample_clock(self, address: Address, seconds: float) -> clock.Sample | None:
-        """None if it does not answer."""
+        """Measures the offset of a monitor's clock. Returns None if it does not answer."""
         if not self.ask([address], b"clock", seconds):
             return None
         (connection,) = self._connections[address.name]
@@ -96,7 +98,7 @@ class Client:
 
     def _dial(self, address: Address) -> None:
         self._connections[address.name] = []
-        self._parted.discard(address.name)
+        self._disconnected.discard(address.name)
         with suppress(OSError):
             if not self._by_port:
                 self._connect(address.name, socket.AF_UNIX, address.path, LOCAL_KEY)
@@ -119,7 +121,7 @@ class Client:
                 connection.trusted = True
                 for other in set(self._connections[connection.name]) - {connection}:
                     self._drop(other)
-            if connection.trusted and not connection.round and connection.name in self._open:
+            if connection.trusted and not connection.round and connection.name in self._awaited:
                 connection.round = self._round
                 request = self._request if isinstance(self._request, bytes) else self._request[connection.name]
                 connection.call.connection.send(request, max(self._deadline - time.monotonic(), 0.01))
@@ -131,16 +133,16 @@ class Client:
         connection.call.connection.fill()
         if (answer := connection.call.connection.message()) is None:
             return
-        if connection.round == self._round:  # else it is too old
+        if connection.round == self._round:  # Otherwise it answers an earlier round.
             self._answers[connection.name], self.answered = answer, time.monotonic()
-            self._open.discard(connection.name)
+            self._awaited.discard(connection.name)
         connection.round = 0
 
     def _drop(self, connection: _Connection) -> None:
-        several = self._connections[connection.name]
-        if connection in several:
-            several.remove(connection)
+        candidates = self._connections[connection.name]
+        if connection in candidates:
+            candidates.remove(connection)
             self._selector.unregister(connection.call.connection.socket)
             connection.call.connection.socket.close()
-        if not several:
-            self._open.discard(connection.name)
+        if not candidates:
+            self._awaited.discard(connection.name)

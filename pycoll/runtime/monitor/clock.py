@@ -1,7 +1,7 @@
-"""The clock of events, and how those of two hosts are aligned.
+"""The clock of events, and the alignment of two hosts' clocks.
 
-An answer that was read off the other clock between `sent` and `back` bounds the offset from both sides, whatever the
-two ways take (Cristian's method). Of many exchanges the tightest bounds are kept: those of the quickest ways.
+A reading of the other clock between `sent` and `back` bounds the offset from both sides, whatever the two directions
+take (Cristian's method). The tightest bounds of many exchanges are kept, which come from the fastest messages.
 """
 
 import socket
@@ -12,17 +12,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-DRIFT = 200e-6  # the most that two clocks are taken to differ by in their rates
-_EXCHANGES, _FEWEST, _BURST = 100, 3, 100_000_000  # no more than the fewest after so many nanoseconds
+DRIFT = 200e-6  # the largest relative difference that is assumed between two clocks' rates
+# A measurement stops after this time, once it has the minimum of exchanges.
+_MAX_EXCHANGES, _MIN_EXCHANGES, _MAX_NANOSECONDS = 100, 3, 100_000_000
 
 
 def now() -> int:
-    """Nanoseconds of CLOCK_MONOTONIC_RAW."""
+    """Returns CLOCK_MONOTONIC_RAW in nanoseconds."""
     return time.clock_gettime_ns(time.CLOCK_MONOTONIC_RAW)
 
 
 def identity() -> str:
-    """Equal for processes that read the same clock: one kernel, one time namespace."""
+    """Returns a string that is equal for processes that read the same clock: one kernel, and one time namespace."""
     space = Path("/proc/self/ns/time")
     try:
         return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {space.exists() and space.readlink()}"
@@ -31,7 +32,8 @@ def identity() -> str:
 
 
 class Sample(NamedTuple):
-    """When this clock said `at`, the other one said at + offset ± uncertainty. Nanoseconds."""
+    """One measurement of another clock, in nanoseconds: when this clock read `at`, it read at + offset ±
+    uncertainty."""
 
     at: int
     offset: int
@@ -39,22 +41,22 @@ class Sample(NamedTuple):
 
 
 def answer(connection: socket.socket) -> bool:
-    """The other side of one exchange; false at the connection's end."""
+    """Answers one request for the time. Returns False once the connection has ended."""
     return bool(connection.recv(1) and connection.send(now().to_bytes(8, "little")))
 
 
 def measure(connection: socket.socket) -> Sample:
-    """Raises OSError, also at the connection's timeout."""
+    """Measures the offset of the peer's clock. Raises OSError, also at the connection's timeout."""
     rounds: list[tuple[int, int, int]] = []
     begin = now()
-    while len(rounds) < _FEWEST or (len(rounds) < _EXCHANGES and now() - begin < _BURST):
+    while len(rounds) < _MIN_EXCHANGES or (len(rounds) < _MAX_EXCHANGES and now() - begin < _MAX_NANOSECONDS):
         sent = now()
         connection.send(b"?")
-        theirs = connection.recv(8)
+        reply = connection.recv(8)
         back = now()
-        if len(theirs) < 8:
+        if len(reply) < 8:
             raise ConnectionResetError("the peer closed the connection")
-        rounds.append((sent, int.from_bytes(theirs, "little"), back))
+        rounds.append((sent, int.from_bytes(reply, "little"), back))
     at = min(rounds, key=lambda each: each[2] - each[0])[0]
     least = max(read - back - int(DRIFT * abs(back - at)) for _, read, back in rounds)
     most = min(read - sent + int(DRIFT * abs(sent - at)) for sent, read, _ in rounds)
@@ -62,34 +64,37 @@ def measure(connection: socket.socket) -> Sample:
 
 
 class Alignment(NamedTuple):
-    """Offsets at some moments, with straight lines between them. uncertainty: the largest; None if it is not known."""
+    """A piecewise linear map to another clock, given by its offsets at some moments. uncertainty: the largest; None if
+    it is not known."""
 
     moments: Sequence[float]
     offsets: Sequence[float]
     uncertainty: float | None
 
     def __call__(self, moments: np.ndarray) -> np.ndarray:
-        """As the other clock has them."""
+        """Converts times of this clock to the other clock."""
         return moments + np.interp(moments, self.moments, self.offsets).astype(np.int64)
 
 
 def align(samples: Sequence[Sample], begin: int, end: int) -> Alignment:
-    """For the time from `begin` to `end`, by those samples that make it the most certain. The drift is taken to be even
-    between two of them."""
+    """Returns the alignment from `begin` to `end`, from the samples that give the least uncertainty. The drift is
+    assumed to be constant between two samples."""
     best = min(sample.uncertainty for sample in samples)
     choices = [[each for each in sorted(samples) if each.uncertainty <= best * worse] for worse in (1.5, 3, 10, np.inf)]
-    lines = [[*_beyond(chosen[::-1], begin, -1), *chosen, *_beyond(chosen, end, 1)] for chosen in choices]
+    lines = [[*_extrapolate(chosen[::-1], begin, -1), *chosen, *_extrapolate(chosen, end, 1)] for chosen in choices]
     moments, offsets, uncertainties = zip(*min(lines, key=lambda line: max(s.uncertainty for s in line)), strict=True)
     return Alignment(moments, offsets, max(uncertainties))
 
 
-def _beyond(samples: Sequence[Sample], at: int, direction: int) -> list[Sample]:
-    """What follows for a moment that lies further in that direction than the last sample."""
+def _extrapolate(samples: Sequence[Sample], at: int, direction: int) -> list[Sample]:
+    """Returns a sample extrapolated to the time `at`, if that lies beyond the last sample in `direction`; else none."""
     far, near = samples[0], samples[-1]
     if (at - near.at) * direction <= 0:
         return []
-    drift, doubt = 0.0, DRIFT
+    drift, drift_error = 0.0, DRIFT
     if far.uncertainty + near.uncertainty < DRIFT * abs(near.at - far.at):
         drift = (near.offset - far.offset) / (near.at - far.at)
-        doubt = (far.uncertainty + near.uncertainty) / abs(near.at - far.at)
-    return [Sample(at, near.offset + int(drift * (at - near.at)), near.uncertainty + int(doubt * abs(at - near.at)))]
+        drift_error = (far.uncertainty + near.uncertainty) / abs(near.at - far.at)
+    return [
+        Sample(at, near.offset + int(drift * (at - near.at)), near.uncertainty + int(drift_error * abs(at - near.at)))
+    ]

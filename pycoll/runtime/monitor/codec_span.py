@@ -16,12 +16,12 @@ _open = threading.local()
 
 
 class CodecSpan:
-    """A context whose time is a codec's. One within another counts as a part of the outer one.
+    """A context manager that counts its time as codec time. A nested one counts as a part of the outer one.
 
     comm: the communicator among whose events it is listed; the rank's metrics and timeline have it in any case.
     """
 
-    #: Of the calling thread's processor time, once the context has ended.
+    #: The calling thread's processor time, set once the context has ended.
     seconds = 0.0
 
     def __init__(self, phase: Phase, codec: object = None, comm: object = None) -> None:
@@ -42,13 +42,13 @@ class CodecSpan:
 
 
 def in_codec_span[Function: Callable[..., Any]](phase: Phase) -> Callable[[Function], Function]:
-    """A decorator: each call is a CodecSpan."""
+    """Returns a decorator that runs each call inside a CodecSpan."""
 
     def decorate(function: Function) -> Function:
         @functools.wraps(function)
-        def timed(*given: Any, **named: Any) -> Any:
+        def timed(*args: Any, **kwargs: Any) -> Any:
             with CodecSpan(phase):
-                return function(*given, **named)
+                return function(*args, **kwargs)
 
         return cast("Function", timed)
 

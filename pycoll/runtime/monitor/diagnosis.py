@@ -1,4 +1,4 @@
-"""From the reports of ranks to one verdict. No rule needs aligned clocks: ranks compare durations and counts."""
+"""Derives one verdict from the ranks' reports. No rule needs aligned clocks: they compare durations and counts."""
 
 from collections.abc import Sequence
 
@@ -11,7 +11,7 @@ from .verdict import Verdict
 
 
 def diagnose_live(reports: Sequence[Report], missed: Missed | None = None) -> Verdict | None:
-    """Of a job that runs. reports: Report.recent() of all ranks that answer."""
+    """Diagnoses a running job. reports: Report.recent() of all ranks that answer."""
     return (
         failure_of(reports, past=False)
         or silence_of(missed or {}, [report.rank for report in reports])
@@ -21,7 +21,7 @@ def diagnose_live(reports: Sequence[Report], missed: Missed | None = None) -> Ve
 
 
 def diagnose_records(reports: Sequence[Report]) -> Verdict | None:
-    """Of flight records: what was wrong at their end, or else before."""
+    """Diagnoses flight records: returns what was wrong at their end, or else earlier."""
     return (
         failure_of(reports, past=False)
         or stall_of(reports, "has left no record")

@@ -1,4 +1,4 @@
-"""The records of csrc/trace/ as NumPy has them. Times are nanoseconds of clock.now(); ranks are numbers in the job."""
+"""NumPy layouts of the records in csrc/trace/. Times are nanoseconds of clock.now(); ranks are numbers in the job."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -7,12 +7,12 @@ import numpy as np
 
 from ... import _core
 
-#: Those that the core times; the rest of an operation is "wire".
+#: The phases that the core times; the rest of an operation is "wire".
 PHASES = ("meet", "encode", "wait", "reduce", "decode")
 OUTCOMES = ("under way", "done", "refused", "failed")
 UNDER_WAY, DONE, REFUSED, FAILED = range(4)
 SEND, RECV = _core.KINDS.index("send"), _core.KINDS.index("recv")  # collectives come before these
-_COUNT = (1 << 63) - 1  # the last bit says whether arrays are on a device
+_COUNT_MASK = (1 << 63) - 1  # the last bit says whether arrays are on a device
 
 
 def _layout(*runs: tuple[str, Sequence[str]]) -> np.dtype:
@@ -36,7 +36,8 @@ ALL_SUMS = (*SUMS, *SPAN_SUMS.values(), "elapsed", "saved_bytes")
 
 
 class Span(NamedTuple):
-    """Python's work for a codec. group: a communicator's id, or "". processor: nanoseconds of that thread's."""
+    """An interval in which Python worked for a codec. group: a communicator's id, or "". processor: the thread's
+    processor time in nanoseconds."""
 
     phase: str
     codec: object
@@ -51,14 +52,14 @@ class Span(NamedTuple):
         return None if self.codec is None else repr(self.codec)
 
     def as_dict(self, transport: str) -> dict[str, Any]:
-        """With the keys of an operation in Communicator.events()."""
+        """Returns the span with the keys of an operation in Communicator.events()."""
         event = dict.fromkeys(EVENT.names or (), 0) | {"late": -1, "awaited": -1, "outcome": DONE}
         event |= {"enqueued": self.begin, "started": self.begin, "ended": self.end, self.phase: self.end - self.begin}
         return _as_dict(event, [self.codec_name or ""], transport) | {"operation": self.phase, "dtype": "f32"}
 
 
 def codec_time_of(sums: Mapping[str, Any]) -> int:
-    """All processor time of codecs."""
+    """Returns the total processor time of codecs, in the core and in Python."""
     return sum(sums[name] for name in ("codec_time", *SPAN_SUMS.values()))
 
 
@@ -83,22 +84,22 @@ DTYPES = {
 
 
 def call_of(event: np.void) -> str:
-    """ "allreduce f32[8] sum", as errors have it."""
+    """Returns an event's call as errors name it, such as "allreduce f32[8] sum"."""
     return _core.describe_event(event.tobytes())
 
 
 def describe(event: np.void) -> str:
-    """ "allreduce f32[8] sum (operation 3)"; messages have no such number."""
+    """Returns a text such as "allreduce f32[8] sum (operation 3)". Sends and receives have no number."""
     return call_of(event) + (f" (operation {event['sequence']})" if event["kind"] < SEND else "")
 
 
 def as_dicts(events: np.ndarray, codecs: Sequence[str], transport: str) -> list[dict[str, Any]]:
-    """As Communicator.events() gives them."""
+    """Converts events to the dictionaries that Communicator.events() returns."""
     return [_as_dict(dict(zip(EVENT.names or (), row, strict=True)), codecs, transport) for row in events.tolist()]
 
 
 def _as_dict(event: dict[str, int], codecs: Sequence[str], transport: str) -> dict[str, Any]:
-    dtype, count = _core.DTYPES[event["dtype"]], event["count"] & _COUNT
+    dtype, count = _core.DTYPES[event["dtype"]], event["count"] & _COUNT_MASK
     phases = {phase: event[phase] for phase in PHASES}
     phases["wire"] = max(event["ended"] - event["started"] - sum(phases.values()), 0)
     return {
@@ -119,7 +120,7 @@ def _as_dict(event: dict[str, int], codecs: Sequence[str], transport: str) -> di
 
 
 def elements(operation: str, count: int, ranks: int) -> tuple[int, int]:
-    """Of a rank's input and of its output; where chunks are uneven, as if all were rounded up to the mean."""
+    """Returns the element counts of a rank's input and output. Uneven chunks count as their mean, rounded up."""
     chunk = -(-count // ranks)
     if operation in ("allgather", "gather"):
         return chunk, chunk * ranks
@@ -127,7 +128,7 @@ def elements(operation: str, count: int, ranks: int) -> tuple[int, int]:
 
 
 def bus_factor(operation: str, ranks: int) -> float:
-    """From bytes / time to bus bandwidth, as in doc/PERFORMANCE.md of nccl-tests."""
+    """Returns the factor from bytes / time to bus bandwidth, as in doc/PERFORMANCE.md of nccl-tests."""
     if operation in ("broadcast", "reduce", "send", "recv"):
         return 1.0
     return (2 if operation == "allreduce" else 1) * (ranks - 1) / ranks

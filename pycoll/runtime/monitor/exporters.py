@@ -15,7 +15,7 @@ from ..security.key import Key
 from .journal import Journal, journal
 from .metrics import metrics_of
 
-#: Without "pycoll_" in front. Those that end with "_total" only grow.
+#: The metrics' names without the prefix "pycoll_", and their descriptions. Those that end with "_total" only grow.
 METRICS = {
     "bus_bandwidth_gbs": "Mean bus bandwidth, GB/s",
     "collective_exec_time_microseconds": "Mean time of an operation",
@@ -52,12 +52,12 @@ _SPLIT_BY = {"phase_seconds_total": "phase", "waited_seconds_total": "peer", "si
 _LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
 
 
-def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
-    """Labels and value, by the names of METRICS. A process that has not joined its job yet has none."""
-    if own.is_joining:
+def samples_of(rank_journal: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
+    """Returns the samples (labels and value) of each metric in METRICS. A process that is still joining has none."""
+    if rank_journal.is_joining:
         return {}
-    metrics, found = metrics_of(own), defaultdict(list)
-    origin = {"rank": own.rank, "host": socket.gethostname()}
+    metrics, found = metrics_of(rank_journal), defaultdict(list)
+    origin = {"rank": rank_journal.rank, "host": socket.gethostname()}
 
     def add(metric: str, value: float, **labels: object) -> None:
         found[metric].append(({label: str(text) for label, text in (origin | labels).items()}, value))
@@ -70,8 +70,8 @@ def samples_of(own: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
             if (value := series.get(key.removeprefix("collective_"))) is not None:
                 add(metric, value, **{label: series[label] for label in _LABELS})
     for metric, label in _SPLIT_BY.items():
-        for which, seconds in metrics[metric.removesuffix("_total")].items():
-            add(metric, seconds, **{label: which})
+        for label_value, seconds in metrics[metric.removesuffix("_total")].items():
+            add(metric, seconds, **{label: label_value})
     for name, value in metrics["values"].items():
         if name in _VALUES:
             add(name, value)
@@ -108,7 +108,8 @@ class Prometheus:
 
 
 def serve_prometheus(host: str, port: int, key: Key | None = None) -> Any:
-    """The server, which has a thread. key: of a secure job, for HTTPS with certificates. Raises OSError."""
+    """Starts an HTTP server of the metrics in a thread, and returns it. key: a secure job's, for HTTPS with
+    certificates. Raises OSError."""
     client = _library("prometheus_client", "prometheus-client")
     registry = client.CollectorRegistry()
     Prometheus(registry)

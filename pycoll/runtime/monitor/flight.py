@@ -1,6 +1,6 @@
-"""Flight records: a file a rank with its last events, in the format of torch's flight recorder, version 2.10.
+"""Flight records: one file per rank with its last events, in the format of torch's flight recorder, version 2.10.
 
-The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole report. Its first line has the
+The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole report. The report's first line has the
 version of that part, and from version 2 on a checksum.
 """
 
@@ -25,15 +25,15 @@ from .report import GroupReport, Report
 
 VERSION = 2
 MOST_BYTES = 256 << 20  # of a file that is read; a communicator takes up to about 1 MB
-EVENTS = 1024  # of a communicator
-FEW_EVENTS = 16  # the same, after a loss that the rank has survived
-_BLOCK = 256  # torch's entries begin behind a multiple of it, so that ranks begin alike though some are further
-_JOBS = 20  # whose records stay in the user's cache
+EVENTS = 1024  # per communicator
+FEW_EVENTS = 16  # per communicator, after a loss that the rank has survived
+_BLOCK = 256  # torch's entries start after a multiple of this, so that all ranks start alike even if some are ahead.
+_KEPT_JOBS = 20  # whose records stay in the user's cache
 _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all", "nothing": "barrier"}
 
 
 def cache() -> Path:
-    """Has a folder for each job that has named none."""
+    """Returns the directory that has a folder for each job that has not named one of its own."""
     try:
         return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pycoll", "flight")
     except RuntimeError:  # a user without a home
@@ -41,16 +41,16 @@ def cache() -> Path:
 
 
 def cached_jobs() -> list[Path]:
-    """The newest last."""
+    """Returns the jobs' folders in the cache, oldest first."""
     return sorted(cache().glob("job-*"), key=lambda folder: folder.stat().st_mtime)
 
 
 def write(report: Report, folder: Path | None, prefix: str) -> Path:
-    """The file, which is whole or not there. prefix: of operations' names. Raises OSError."""
+    """Writes a flight record atomically, and returns its path. prefix: put before operations' names. Raises OSError."""
     if folder is None:
         folder = cache() / f"job-{report.job}"
         with suppress(OSError):  # other ranks do the same
-            for old in cached_jobs()[:-_JOBS] if not folder.exists() else ():
+            for old in cached_jobs()[:-_KEPT_JOBS] if not folder.exists() else ():
                 shutil.rmtree(old)
     file = folder / f"rank_{report.rank}"
     with replacing(file) as draft:
@@ -59,7 +59,8 @@ def write(report: Report, folder: Path | None, prefix: str) -> Path:
 
 
 def read(path: Path) -> Report:
-    """Raises OSError, and InvalidArgument for what is no whole record that this release knows. Runs nothing in it."""
+    """Reads a flight record, without running anything in it. Raises OSError, and InvalidArgument unless it is a
+    complete record of a version that this release knows."""
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > MOST_BYTES:
@@ -69,14 +70,14 @@ def read(path: Path) -> Report:
         what = files.binary_format(data[: files.HEAD]) or ("not a pickle" if data else "empty")
         raise InvalidArgument(f"explain: {path} is {what}, wanted a flight record")
     try:
-        packed = _own_part(data)
-        marks = _marks(packed)
+        packed = _packed_report(data)
+        header = _header_fields(packed)
     except ValueError as error:
         raise damaged("explain", path, str(error)) from None
-    version = check_version("explain", path, marks.get("version", 1), VERSION)
+    version = check_version("explain", path, header.get("version", 1), VERSION)
     try:
         report = Report.unpack(packed)
-        if (version > 1 or "crc32" in marks) and marks.get("crc32") != zlib.crc32(report.pack()):
+        if (version > 1 or "crc32" in header) and header.get("crc32") != zlib.crc32(report.pack()):
             raise ValueError("its checksum does not match")
         check_report(report)
     except ValueError as error:
@@ -84,8 +85,9 @@ def read(path: Path) -> Report:
     return report
 
 
-def _own_part(data: bytes) -> bytes:
-    """The only bytes in a record's pickle. It is not loaded: one wrong byte can make an unpickler take gigabytes."""
+def _packed_report(data: bytes) -> bytes:
+    """Extracts the report, the only bytes object in a record's pickle. The pickle is not loaded, because one wrong byte
+    can make an unpickler allocate gigabytes."""
     found = None
     try:
         for opcode, argument, _ in pickletools.genops(data):
@@ -98,7 +100,7 @@ def _own_part(data: bytes) -> bytes:
     return found
 
 
-def _marks(packed: bytes) -> dict[str, Any]:
+def _header_fields(packed: bytes) -> dict[str, Any]:
     try:
         fields = files.parse_json(packed.partition(b"\n")[0].decode(errors="replace"))
     except ValueError as error:
@@ -140,7 +142,7 @@ def _entries(report: Report, group: GroupReport, prefix: str) -> list[dict[str, 
     events = events[(events["kind"] < SEND) & (events["sequence"] > (group.begun // _BLOCK - 1) * _BLOCK)]
     entries = []
     for event in as_dicts(events, group.codecs, group.transport):
-        given, got = elements(event["operation"], event["count"], len(group.members))
+        inputs, outputs = elements(event["operation"], event["count"], len(group.members))
         done, dtypes = event["outcome"] == "done", [DTYPES[event["dtype"]][1]]
         entries.append(
             {
@@ -149,8 +151,8 @@ def _entries(report: Report, group: GroupReport, prefix: str) -> list[dict[str, 
                 "p2p_seq_id": 0,
                 "is_p2p": False,
                 "profiling_name": f"{prefix}:{_NAMES.get(event['operation'], event['operation'])}",
-                "input_sizes": [[given]],
-                "output_sizes": [[got]],
+                "input_sizes": [[inputs]],
+                "output_sizes": [[outputs]],
                 "input_dtypes": dtypes,
                 "output_dtypes": dtypes,
                 "state": "completed" if done else "started",

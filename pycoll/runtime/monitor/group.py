@@ -1,4 +1,4 @@
-"""The trace of one communicator, and what its events leave unsaid: who the members are."""
+"""The trace of one communicator, together with what its events do not record, such as the members."""
 
 import struct
 import weakref
@@ -12,13 +12,13 @@ from . import clock
 from .events import EVENT, SEND, SERIES, SUMS, TRANSFER
 from .report import Failure, GroupReport
 
-ALL = 1 << 62  # of a ring's records
+ALL = 1 << 62  # a count that selects all of a ring's records
 _SERIES = struct.Struct(f"<{SERIES.itemsize - 8 * len(SUMS)}x{len(SUMS)}q")
 
 
 @dataclass(eq=False)
 class TracedGroup:
-    """See GroupReport."""
+    """A communicator's trace and identity, from which its GroupReports are made. GroupReport describes the fields."""
 
     trace: _core.Trace
     id: str
@@ -27,16 +27,16 @@ class TracedGroup:
     transport: str
     compression: _core.Compressor | None = None
     made: int = field(default_factory=clock.now)
-    _exposed: int | None = None  # It stays at this once only a background thread uses the communicator.
-    _next: tuple[int, int] = (0, 0)  # event and transfer that drain() comes to
+    _exposed: int | None = None  # frozen once only a background thread uses the communicator
+    _next: tuple[int, int] = (0, 0)  # the next event and transfer for drain()
     _kept: tuple[bytearray, bytearray] = field(default_factory=lambda: (bytearray(), bytearray()))
 
     def report(self, most: int = ALL) -> GroupReport:
-        """With the last `most` events of the ring."""
+        """Returns a report with the last `most` events of the ring."""
         return self._report(self.trace.events(0, most)[0], self.trace.transfers(0, min(8 * most, ALL))[0])
 
     def drain(self, keep: bool) -> GroupReport:
-        """With the events since the last call. keep: for history()."""
+        """Returns a report with the events since the last call. keep: also store them for history()."""
         events, next_event = self.trace.events(self._next[0], ALL)
         transfers, next_transfer = self.trace.transfers(self._next[1], ALL)
         self._next = next_event, next_transfer
@@ -46,32 +46,33 @@ class TracedGroup:
         return self._report(events, transfers)
 
     def history(self) -> GroupReport:
-        """With all that drain() has kept."""
+        """Returns a report with all events that drain() has stored."""
         report = self._report(*map(bytes, self._kept))
         report.dropped = self._next[0] - len(report.events)
         return report
 
     def _report(self, events: bytes, transfers: bytes) -> GroupReport:
-        state = self.trace.state()  # behind the events, so that it knows their codecs
+        state = self.trace.state()  # read after the events, so that it has their codecs
         state.update(failure=Failure(*state["failure"]), under_way=np.frombuffer(state["under_way"], EVENT))
         state.update(events=np.frombuffer(events, EVENT), transfers=np.frombuffer(transfers, TRANSFER))
         return GroupReport(self.id, self.members, self.rank, self.transport, self.made, **state)
 
     def last_wire_bytes(self) -> int:
-        """Of the collective that has just ended, whatever else was under way while it was waited for."""
+        """Returns the bytes sent by the collective that has just ended, without those of concurrent operations."""
         events = np.frombuffer(self.trace.events(0, 16)[0], EVENT)
         return int(events["wire_bytes"][events["kind"] < SEND][-1:].sum())
 
     def series(self) -> np.ndarray:
-        """Of layout SERIES."""
+        """Returns the totals of the operations, as an array of dtype SERIES."""
         return np.frombuffer(self.trace.totals()[0], SERIES)
 
     def hide_waits(self) -> None:
-        """From now on the program does not wait when this communicator's operations block."""
+        """Stops counting the time for which this communicator's operations block as time that the program waits."""
         self._exposed = int(self.series()["exposed"].sum())
 
     def add_to(self, sums: Counter[str], waited_for: Counter[int]) -> None:
-        """All of SUMS, the bytes that lossless compression saved, and the nanoseconds until each rank had come."""
+        """Adds this communicator's totals to the counters: all of SUMS, the bytes that lossless compression saved, and
+        the nanoseconds spent waiting for each rank to arrive."""
         if self.compression:
             sums["saved_bytes"] += self.compression.saved_bytes
         series, waited = self.trace.totals()
@@ -82,5 +83,5 @@ class TracedGroup:
                 waited_for[rank] += spent
 
 
-#: By communicator, for codecs, which are given one.
+#: Each communicator's group, for codecs, which are only given the communicator.
 traced_groups: weakref.WeakKeyDictionary[object, TracedGroup] = weakref.WeakKeyDictionary()

@@ -20,23 +20,23 @@ from .events import ALL_SUMS, SPAN_SUMS, Span, as_dicts, describe
 from .group import ALL, TracedGroup
 from .report import PROGRAM, RECENT_STEPS, GroupReport, Report
 
-_CLOSED = 8  # communicators whose events are kept after their end
-_STEPS = 100_000  # whose ends are kept
+_KEPT_CLOSED_GROUPS = 8  # communicators whose events are kept after their end
+_KEPT_STEPS = 100_000  # whose ends are kept
 _HISTORY_BYTES = 32 << 20  # of events, for a timeline
-_SPANS, _SPAN_BYTES = 4000, 256  # that are kept without a timeline; what one takes
+_KEPT_SPANS, _SPAN_BYTES = 4000, 256  # the spans kept without a timeline, and the approximate size of one
 _LIBRARIES = (f"{Path(__file__).parents[2]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 
 
 class Journal:
-    """Any thread may use it."""
+    """One rank's record of its communicators' traces, its steps and its values. It is thread-safe."""
 
     def __init__(self) -> None:
         self.job, self.rank, self.size, self.generation = "", 0, 0, 0
-        self.error = ""  # that ends the rank
+        self.error = ""  # the exception that ends the rank
         self.groups: list[TracedGroup] = []  # replaced, never changed
-        self.steps, self.step_ends = 0, deque[int](maxlen=_STEPS)
+        self.steps, self.step_ends = 0, deque[int](maxlen=_KEPT_STEPS)
         self.is_joining = False  # It is about to join a job, and does not have its rank and step count yet.
-        self.marks_steps = False  # the program does, so optimizers do not
+        self.marks_steps = False  # The program marks steps itself, so optimizers' steps are not counted.
         self.after_step: list[Callable[[], None]] = []
         self.values: dict[str, float] = {}
         self.systems: weakref.WeakSet[Any] = weakref.WeakSet()  # whose stats() go into metrics
@@ -46,46 +46,47 @@ class Journal:
         self.before_training: dict[str, Any] | None = None  # sums() at the end of the first step
         self._thread = threading.main_thread().ident or 0
         self._lock = threading.RLock()
-        self._room = _HISTORY_BYTES
+        self._history_bytes_left = _HISTORY_BYTES
         self._past: list[GroupReport] = []  # history of groups that are forgotten
-        self._sums = Counter(dict.fromkeys(ALL_SUMS, 0))  # of these too, and of all spans
+        self._sums = Counter(dict.fromkeys(ALL_SUMS, 0))  # of the forgotten groups, and of all spans
         self._waited_for = Counter[int]()
         self._wire = 0
-        self._spans = deque[Span](maxlen=_SPANS)
+        self._spans = deque[Span](maxlen=_KEPT_SPANS)
         self._past_spans: list[Span] = []
 
     def add(self, group: TracedGroup, job: str) -> None:
-        """The rank goes by the job and the number that its largest communicator has given it."""
+        """Adds a communicator. The rank takes its job id and number from its largest communicator."""
         with self._lock:
             if not self.groups:
                 self.began = group.made
             if len(group.members) > self.size:
                 self.job, self.rank, self.size = job, group.rank, len(group.members)
-            if forgotten := [each for each in self.groups if each.trace.closed][:-_CLOSED]:
+            if forgotten := [each for each in self.groups if each.trace.closed][:-_KEPT_CLOSED_GROUPS]:
                 self.drain()
             for each in forgotten:
                 each.add_to(self._sums, self._waited_for)
-                self._past += [each.history()] if self.keeps_history and self._room > 0 else []
+                self._past += [each.history()] if self.keeps_history and self._history_bytes_left > 0 else []
             self.groups = [*(each for each in self.groups if each not in forgotten), group]
 
     def add_span(self, span: Span) -> None:
-        """One has ended. Before the first communicator the rank's time has not begun."""
+        """Records a finished span. Spans before the first communicator are ignored, since the rank's time has not
+        begun."""
         if not self.groups:
             return
         with self._lock:
             self._sums[SPAN_SUMS[span.phase]] += span.processor
             self._spans.append(span)
-            if self.keeps_history and self._room > 0:
+            if self.keeps_history and self._history_bytes_left > 0:
                 self._past_spans.append(span)
-                self._room -= _SPAN_BYTES
+                self._history_bytes_left -= _SPAN_BYTES
 
     def spans(self) -> list[Span]:
-        """The last ones."""
+        """Returns the most recent spans."""
         with self._lock:
             return list(self._spans)
 
     def step(self) -> None:
-        """One has ended."""
+        """Records the end of a training step, and runs the callbacks in `after_step`."""
         self.step_ends.append(clock.now())
         self.steps += 1
         if self.before_training is None:
@@ -94,8 +95,8 @@ class Journal:
             call()
 
     def sums(self) -> dict[str, Any]:
-        """SUMS over all communicators, and SPAN_SUMS; nanoseconds `elapsed` since the first; `waited_for`: pairs of
-        rank and those."""
+        """Returns the totals: SUMS over all communicators, SPAN_SUMS, the nanoseconds `elapsed` since the first
+        communicator, and `waited_for`, a list of (rank, nanoseconds)."""
         with self._lock:
             sums, waited_for = self._sums.copy(), self._waited_for.copy()
             for group in self.groups:
@@ -103,31 +104,33 @@ class Journal:
         return {**sums, "elapsed": clock.now() - self.began, "waited_for": list(waited_for.items())}
 
     def rising_wire(self, nanoseconds: int) -> int:
-        """The most wire time so far. It is a difference of sums that do not grow at once, and yet a counter."""
+        """Returns the highest wire time so far. Wire time is exported as a counter, but is a difference of sums that
+        are not updated together, so it can fall."""
         with self._lock:
             self._wire = max(self._wire, nanoseconds)
             return self._wire
 
     @property
     def drains(self) -> bool:
-        """Whether somebody wants every event, so that drain() is to be called before rings are full."""
+        """Whether a timeline or the debug log needs every event, so that drain() must be called before the rings are
+        full."""
         return self.keeps_history or log.level == logging.DEBUG
 
     def drain(self) -> None:
-        """New events go into the history, and into the log."""
+        """Moves new events into the history and the debug log."""
         with self._lock:
             for group in self.groups if self.drains else ():
-                new = group.drain(self.keeps_history and self._room > 0)
-                self._room -= new.events.nbytes + new.transfers.nbytes
+                new = group.drain(self.keeps_history and self._history_bytes_left > 0)
+                self._history_bytes_left -= new.events.nbytes + new.transfers.nbytes
                 if log.level == logging.DEBUG:
                     _log(new)
 
     def report(self, most: int = ALL) -> Report:
-        """With at most so many events of each communicator."""
+        """Returns a report with at most `most` events of each communicator."""
         return self._report([group.report(most) for group in self.groups], RECENT_STEPS + 1)
 
     def history(self) -> Report:
-        """With all events that there are: those that were kept, or else those of the rings."""
+        """Returns a report with all available events: those that were kept, or else those in the rings."""
         with self._lock:
             self.drain()
             groups = [group.history() if self.keeps_history else group.report() for group in self.groups]
@@ -145,10 +148,10 @@ class Journal:
         last = list(ends) if steps >= len(ends) else [ends[i] for i in range(-steps, 0)]
         origin = self.job, self.rank, socket.gethostname(), os.getpid(), self.generation
         moment = clock.now(), time.time_ns()
-        return Report(*origin, *moment, self._place(), self.error, self.steps, last, self.sums(), groups)
+        return Report(*origin, *moment, self._program_location(), self.error, self.steps, last, self.sums(), groups)
 
-    def _place(self) -> str:
-        """The innermost line of the rank's thread outside libraries; "" at its end."""
+    def _program_location(self) -> str:
+        """Returns "file:line" of the innermost frame of the rank's thread outside libraries; "" if there is none."""
         frame = sys._current_frames().get(self._thread)
         while frame and frame.f_code.co_filename.startswith(_LIBRARIES):
             frame = frame.f_back
@@ -167,7 +170,7 @@ _process = Journal()
 
 
 def journal() -> Journal:
-    """Of the rank that calls."""
+    """Returns the journal of the calling rank."""
     return getattr(_threads, "journal", _process)
 
 
@@ -177,7 +180,7 @@ def is_thread() -> bool:
 
 
 def begin_thread() -> None:
-    """The calling thread is a rank of its own."""
+    """Makes the calling thread a rank, with a journal of its own."""
     _threads.journal = Journal()
     _threads.journal._thread = threading.get_ident()
 

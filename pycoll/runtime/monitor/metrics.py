@@ -13,7 +13,7 @@ from .silences import latest_silences, still_silent
 
 
 def metrics_of(journal: Journal) -> dict[str, Any]:
-    """See Communicator.metrics."""
+    """Returns the metrics that Communicator.metrics describes."""
     sums = journal.sums()
     states = [group.trace.state() for group in journal.groups]
     ends, silences, phases = journal.step_ends, latest_silences(), phases_of(sums)
@@ -41,13 +41,13 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "silences": sum(each.number for each in silences),
         "queue_length": sum(state["queued"] for state in states),
         "dropped_events": sum(state["dropped"] for state in states),
-        "values": _of_systems(journal) | journal.values,
+        "values": _system_metrics(journal) | journal.values,
         "collectives": [series for group in journal.groups for series in _series(group)],
     }
 
 
 def difference(later: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str, Any]:
-    """What has been added between two Journal.sums()."""
+    """Returns the increase between two results of Journal.sums()."""
     before = dict(earlier["waited_for"])
     return {
         **{name: max(later[name] - earlier[name], 0) for name in ALL_SUMS},
@@ -56,7 +56,7 @@ def difference(later: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str
 
 
 def phases_of(sums: Mapping[str, Any]) -> dict[str, int]:
-    """With the wire, which is what the others leave of the operations; and with the spans."""
+    """Returns the nanoseconds of each phase, including the spans. "wire" is the operations' time in no other phase."""
     phases = {phase: sums[phase] for phase in PHASES}
     phases["wire"] = max(sums["time"] - sum(phases.values()), 0)
     return phases | {phase: phases[phase] + sums[name] for phase, name in SPAN_SUMS.items()}
@@ -80,15 +80,15 @@ def _series(group: TracedGroup) -> Iterator[dict[str, Any]]:
         }
 
 
-def _of_systems(journal: Journal) -> dict[str, float]:
-    every = []
-    with suppress(RuntimeError, AttributeError):  # the program is making or rebuilding one just now
-        every = [system.stats() for system in list(journal.systems)]
+def _system_metrics(journal: Journal) -> dict[str, float]:
+    all_stats = []
+    with suppress(RuntimeError, AttributeError):  # The program may be creating or rebuilding one right now.
+        all_stats = [system.stats() for system in list(journal.systems)]
     values = {}
-    parts = [part for stats in every for kind in ("buckets", "fragments") for part in stats.get(kind, ())]
+    parts = [part for stats in all_stats for kind in ("buckets", "fragments") for part in stats.get(kind, ())]
     if parts:
         values["residual_norm"] = math.hypot(*(part["residual_norm"] for part in parts))
-    for server in (stats["server"] for stats in every if "server" in stats):
+    for server in (stats["server"] for stats in all_stats if "server" in stats):
         pulls = server["staleness"]
         values["staleness"] = sum(ahead * count for ahead, count in pulls.items()) / max(sum(pulls.values()), 1)
         values["server_queue_length"] = server["queue_length"]

@@ -1,7 +1,7 @@
-"""Where a rank answers questions, also while its program hangs: a service of the control server.
+"""The monitor: a service of the control server through which a rank answers queries, even while its program hangs.
 
-On its machine it has an abstract Unix socket, for processes of the same user and of root. Where the job spans several
-machines it has a TCP port too, for who knows its key.
+On its machine it has an abstract Unix socket, for processes of the same user and of root. If the job spans several
+machines, it also has a TCP port for clients that know its key.
 """
 
 import queue
@@ -25,14 +25,17 @@ from ..security.key import Key
 from . import clock
 
 _PREFIX = "pycoll-monitor-"
-#: Of the Unix socket, which admits callers by their user.
+#: The key of the Unix socket, which admits callers by their user.
 LOCAL_KEY = Key("", "given", encrypts=False)
-_SHARED = "m"  # begins the name of a monitor that is behind a shared port; others are hexadecimal
+_SHARED_PORT_MARK = "m"  # begins the name of a monitor that is behind a shared port; others are hexadecimal
 
 
 class Address(NamedTuple):
-    """Of a monitor. name: of its Unix socket. token: public. access: the same key for all monitors of the job, with
-    the caller's own guard if it has one."""
+    """The address of a monitor.
+
+    name: that of its Unix socket. token: public. access: the key shared by all monitors of the job, with the caller's
+    own guard if it has one.
+    """
 
     name: str
     hosts: list[str]
@@ -47,21 +50,21 @@ class Address(NamedTuple):
     @property
     def inner(self) -> str:
         """The name of its listener, if its port is a shared one."""
-        return self.name[:8] if self.name.startswith(_SHARED) else ""
+        return self.name[:8] if self.name.startswith(_SHARED_PORT_MARK) else ""
 
     @property
     def key(self) -> Key:
-        """Of its TCP port."""
+        """The key of its TCP port."""
         return self.access.derived(self.token)
 
 
 def access_key(job_key: Key) -> Key:
-    """Returns the key of all monitors of a job. Who has only this one may watch, but not join."""
+    """Returns the key of all monitors of a job. It lets its holder watch the job, but not join it."""
     return job_key.derived("monitor")
 
 
 def on_this_machine() -> list[Address]:
-    """All monitors here, whoever's they are."""
+    """Returns all monitors on this machine, of any user."""
     with suppress(OSError):
         names = re.findall(rf"@{_PREFIX}(\w+)", Path("/proc/net/unix").read_text(errors="replace"))
         return [Address(name, [], 0, "") for name in dict.fromkeys(names)]
@@ -69,8 +72,11 @@ def on_this_machine() -> list[Address]:
 
 
 class Monitor:
-    """answer: to a request's name and body, and whether the caller is on this machine. bound: the addresses that the
-    port binds, or the shared port. Raises OSError and TransportError where the system refuses."""
+    """The server that answers queries about this rank.
+
+    answer: returns the reply, given a request's name and body and whether the caller is on this machine. bound: the
+    addresses that the port binds, or the shared port. Raises OSError and TransportError if the system refuses.
+    """
 
     def __init__(
         self, answer: Callable[[str, bytes, bool], bytes], hosts: list[str], bound: Sequence[str] | SharedPort = ""
@@ -78,57 +84,61 @@ class Monitor:
         self._answer = answer
         name, token = secrets.token_hex(8), secrets.token_hex(16)
         self._port: socket.socket | Inner  # Nobody listens there before open_port().
-        self._also: list[socket.socket] = []
+        self._extra_sockets: list[socket.socket] = []
         if isinstance(bound, SharedPort):
-            self.address = Address(_SHARED + name, bound.hosts, bound.port, token)
+            self.address = Address(_SHARED_PORT_MARK + name, bound.hosts, bound.port, token)
             self._port = bound.inner(self.address.inner)
         else:
-            self._port, *self._also = bind_each([bound] if isinstance(bound, str) else bound)
+            self._port, *self._extra_sockets = bind_each([bound] if isinstance(bound, str) else bound)
             self.address = Address(name, hosts, self._port.getsockname()[1], token)
         self._remote: Listener | None = None
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         start_thread("pycoll monitor", self._serve)
-        self._local = Listener(bind_local(self.address.path[1:]), "monitor", LOCAL_KEY, self._take)
+        self._local = Listener(bind_local(self.address.path[1:]), "monitor", LOCAL_KEY, self._enqueue)
 
     def open_port(self, access: Key) -> None:
-        """For other machines, which have the key of the latest call, or are accepted by its guard."""
+        """Opens the TCP port to other machines. They need the key of the latest call, or must be accepted by its
+        guard."""
         self.address = self.address._replace(access=access)
         if self._remote:
             self._remote.key = self.address.key
         else:
             with suppress(OSError):
-                self._remote = Listener(self._port, "monitor", self.address.key, self._take, also=self._also)
+                self._remote = Listener(
+                    self._port, "monitor", self.address.key, self._enqueue, also=self._extra_sockets
+                )
 
     def abandon(self) -> None:
-        """In a fork, which would keep the port."""
-        for each in (self._port.socket if isinstance(self._port, Inner) else self._port, *self._also):
+        """Closes the sockets in a forked child, which would otherwise keep the port."""
+        for each in (self._port.socket if isinstance(self._port, Inner) else self._port, *self._extra_sockets):
             each.close()
 
-    def _take(self, caller: Connection, request: str, body: bytes) -> None:
-        """Reports and files can take long, and the control server has other ports to serve."""
+    def _enqueue(self, caller: Connection, request: str, body: bytes) -> None:
+        """Queues a request for the monitor's thread: reports and files take long, and the control server has other
+        ports."""
         self._requests.put((caller, request, body))
 
     def _serve(self) -> None:
         while True:
             caller, request, body = self._requests.get()
-            attend = partial(self._attend, caller, request, body)
+            handle = partial(self._handle, caller, request, body)
             if request == "relay":  # It waits for other monitors, and for this one.
                 with suppress(TransportError):
-                    start_thread("pycoll relay", attend)
+                    start_thread("pycoll relay", handle)
                     continue
-            attend()
+            handle()
 
-    def _attend(self, caller: Connection, request: str, body: bytes) -> None:
+    def _handle(self, caller: Connection, request: str, body: bytes) -> None:
         try:
             self._reply(caller, request, body)
-        except Exception as error:  # Whatever one has asked, the others are answered.
+        except Exception as error:  # One bad request must not stop the answers to others.
             log.debug("monitor: a connection is closed: %r", error)
             with suppress(OSError):
                 caller.socket.shutdown(socket.SHUT_RDWR)
 
     def _reply(self, caller: Connection, request: str, body: bytes) -> None:
         if request in ("evict", "revocations"):
-            _take_verdict(caller, request, body)
+            _handle_security_request(caller, request, body)
             return
         if request != "clock":
             is_local = caller.socket.family == socket.AF_UNIX
@@ -136,13 +146,14 @@ class Monitor:
             return
         self._local.release(caller)
         try:
-            start_thread("pycoll clock", lambda: _tell_time(caller))
+            start_thread("pycoll clock", lambda: _serve_clock(caller))
         except TransportError:  # Python starts none once the program has ended.
-            _tell_time(caller)
+            _serve_clock(caller)
 
 
-def _take_verdict(caller: Any, request: str, body: bytes) -> None:
-    """Raises ValueError. A caller without a certificate, as at the Unix socket, is not heard."""
+def _handle_security_request(caller: Any, request: str, body: bytes) -> None:
+    """Handles the requests "evict" and "revocations". Raises ValueError, also for a caller without a certificate, as at
+    the Unix socket."""
     if not (guard := caller.key.guard):
         raise ValueError(f"{request!r} needs a certificate")
     if request == "revocations":  # The guard's thread passes the list on, and would wait here for other monitors.
@@ -159,7 +170,7 @@ def _take_verdict(caller: Any, request: str, body: bytes) -> None:
         reply(caller, b"")
 
 
-def _tell_time(caller: Connection) -> None:
+def _serve_clock(caller: Connection) -> None:
     with closing(caller), suppress(OSError):
         caller.send(b"", PATIENCE)
         while clock.answer(caller.stream):

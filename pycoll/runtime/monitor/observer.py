@@ -1,6 +1,6 @@
-"""What a process does so that it can be seen: it answers, writes flight records, and has a part in the job's end.
+"""Makes a process observable: it answers queries, writes flight records, and takes part in collecting final reports.
 
-None of this may fail a job: where the system gives no socket, thread or file, less is seen.
+None of this may fail a job: if the system refuses a socket, thread or file, less can be observed.
 """
 
 import errno
@@ -37,26 +37,27 @@ from .monitor import Address, Monitor, access_key
 from .report import Report
 from .silences import SilenceLog, latest_silences, still_silent
 
-_LOOK_EVENTS = 512  # of a communicator, at most, for who looks on
-_DRAIN = 0.05  # seconds between two
-_AFTER_FAILURE = 0.3  # seconds until the record is written: survivors have better things to do first
-_PER_RANK, _LATEST = 0.03, 30.0  # A large job gets more seconds for each rank, since it takes longer to recover.
+_LOOK_EVENTS = 512  # per communicator, at most, in the reply to a "look" request
+_DRAIN_SECONDS = 0.05  # between two drains of the rings
+_RECORD_DELAY = 0.3  # seconds from a failure to its record: survivors must recover first
+# A large job gets more seconds for each rank, up to a limit, since it takes longer to recover.
+_RECORD_DELAY_PER_RANK, _MAX_RECORD_DELAY = 0.03, 30.0
 _BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
-_ANSWER = 0.3  # seconds that a rank gets to write its record
+_RECORD_TIMEOUT = 0.3  # seconds that a rank gets to write its record
 _SPREADING = 1.0  # seconds that ranks get to take a revocation list
 _SPREADING_BYTES = 4 << 20  # of lists, for which they get that time once more
-_SPREADING_AGAIN = 1800.0  # seconds for which those that have not are told again
-_LAST_RECORD = 10.0  # seconds that a process waits at exit for a record that is being written
-_ASKED = 32  # ranks that a failing one asks for theirs
-_ASKED_BY_ALL = 2  # in their place, in a larger job whose ranks all fail
+_SPREADING_AGAIN = 1800.0  # seconds for which the list is resent to ranks that have not confirmed it
+_EXIT_WAIT_SECONDS = 10.0  # for a record that is still being written
+_RECORDS_REQUESTED = 32  # ranks that a failing rank asks to write their records
+_RECORDS_REQUESTED_IF_ALL_FAIL = 2  # The number of ranks that each one asks in a larger job whose ranks all fail.
 _TIMEKEEPERS = 2  # ranks of a large job that compare each clock with the reference
-_SAMPLES = 200  # a second, at most, when they all want one at once
-_PORTS = 256  # that a joining rank tries for its metrics
+_CLOCK_SAMPLE_RATE = 200  # per second, at most, when all ranks sample the reference at once
+_METRICS_PORTS = 256  # that a joining rank tries for its metrics
 _SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
 
 
 class Observer:
-    """One a process."""
+    """The monitor, flight recorder and exporters of a process. Each process has one."""
 
     def __init__(self, settings: TraceSettings) -> None:
         self._settings, self._journal = settings, journal()
@@ -67,15 +68,15 @@ class Observer:
         self._samples: list[clock.Sample] = []
         self._clocks: dict[int, str] = {}  # by number in the job; only of a large job on several clocks
         self._lock = threading.Lock()
-        self._recorded: object = None  # how far the rank was at its last flight record
+        self._recorded: object = None  # the rank's progress at its last flight record
         self._asked_after = 0  # the moment of the last failure that others were asked about
         self._lost: set[int] = set()  # ranks that this one has gone on without
-        self._survived = 0  # the last moment at which it did
+        self._survived_at = 0  # when it last survived a loss
         self._exports = self._ended = self._exiting = False
         self.ends_at_exit = False  # although the process is a child of multiprocessing
         self._prometheus: Any = None
         self._ending = Ending(settings, self._last_report)
-        self._alarm, self._ringer = socket.socketpair()
+        self._alarm, self._alarm_writer = socket.socketpair()
         self._reasons: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # of alarms, for the flight recorder
         self._silence_log = SilenceLog()
         hosts = []
@@ -83,19 +84,19 @@ class Observer:
             hosts = _core.own_hosts(settings.interface)
         bound = (hosts or [LOOPBACK]) if settings.interface else [""]
         self._monitor = Monitor(self._answer, hosts, shared_port(settings.ports) if settings.ports else bound)
-        start_thread("pycoll flight recorder", self._watch)
-        start_thread("pycoll alarm", self._listen)
-        _core.set_alarm(self._ringer.fileno())
+        start_thread("pycoll flight recorder", self._run_flight_recorder)
+        start_thread("pycoll alarm", self._read_alarms)
+        _core.set_alarm(self._alarm_writer.fileno())
         call_at_childs_end(self._end_child, priority=0)
 
-    # ---- Who is in the job
+    # ---- Members of the job
 
     def card(self) -> list[Any]:
-        """What the other ranks of a new group are told."""
+        """Returns this rank's monitor address and clock identity, which the other ranks of a new group receive."""
         return [*self._monitor.address[:4], self._clock]
 
     def introduce(self, cards: Mapping[int, Sequence[Any]], spans_nodes: bool, key: Key) -> None:
-        """cards: of a new group's members, by their numbers. key: the job's."""
+        """Records the monitors of a new group. cards: each member's card(), by its number. key: the job's."""
         access, guard = access_key(key), key.guard
         has_port = spans_nodes or bool(guard)  # An admin or an observer shows a certificate, also on this machine.
         if has_port:
@@ -120,16 +121,16 @@ class Observer:
             self._clocks = self._clocks | {rank: card[-1] for rank, card in cards.items()}
 
     def forget(self, lost: Collection[int]) -> None:
-        """This rank goes on without these."""
-        self._survived, self._lost = clock.now(), self._lost.union(lost)
+        """Removes lost ranks, without which this rank goes on."""
+        self._survived_at, self._lost = clock.now(), self._lost.union(lost)
         self._peers = {rank: address for rank, address in self._peers.items() if rank not in lost}
 
     def begin(self, node_rank: int) -> None:
-        """A communicator has been made."""
+        """Starts what a new communicator needs: draining, clock sampling, the SIGTERM handler and the exporters."""
         # The flight recorder sleeps until it has events to drain, or a clock to compare with.
         if self._journal.drains or (self._reference and self._reference[0] != self._clock):
             with suppress(OSError):
-                self._ringer.send(b" ", socket.MSG_DONTWAIT)
+                self._alarm_writer.send(b" ", socket.MSG_DONTWAIT)
         if self._settings.timeline and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             with suppress(ValueError):  # not on the main thread
                 signal.signal(signal.SIGTERM, self._terminate)
@@ -143,7 +144,7 @@ class Observer:
         if self._settings.metrics:
             host, first = self._settings.metrics
             # The first free port is the one that a replacement's predecessor has left.
-            ports = range(first, first + _PORTS) if self._journal.is_joining else [first + node_rank]
+            ports = range(first, first + _METRICS_PORTS) if self._journal.is_joining else [first + node_rank]
             self._serve_metrics(host, ports)
 
     def _serve_metrics(self, host: str, ports: Sequence[int]) -> None:
@@ -158,56 +159,57 @@ class Observer:
                 log.warning("init: no metrics are served at %s:%d: %s", host, port, error)
             return
 
-    def _everybody(self) -> dict[int, Address]:
+    def _all_monitors(self) -> dict[int, Address]:
         return self._peers or {self._journal.rank: self._monitor.address}
 
     # ---- Answers
 
-    def _answer(self, word: str, rest: bytes, is_local: bool) -> bytes:
-        own = self._journal
-        if word == "look":
+    def _answer(self, request: str, body: bytes, is_local: bool) -> bytes:
+        rank_journal = self._journal
+        if request == "look":
             silent = json.dumps(still_silent(latest_silences())).encode()  # beside the report, whose layout is stored
-            return silent + b"\n" + own.report(_LOOK_EVENTS).recent().pack()
-        if word == "relay":
-            return relay.relay(rest, list(self._everybody().values()))
-        if word == "report":
-            return own.report(flight.EVENTS).pack()
-        if word == "record":
-            if int(rest) not in self._lost:  # such a rank fails when it comes back, which is no news
+            return silent + b"\n" + rank_journal.report(_LOOK_EVENTS).recent().pack()
+        if request == "relay":
+            return relay.relay(body, list(self._all_monitors().values()))
+        if request == "report":
+            return rank_journal.report(flight.EVENTS).pack()
+        if request == "record":
+            if int(body) not in self._lost:  # such a rank fails when it comes back, which is no news
                 self._record()
             return b""
-        return self.describe_job(is_local) if word == "job" else self._ending.answer(word, rest)
+        return self.describe_job(is_local) if request == "job" else self._ending.answer(request, body)
 
     def describe_job(self, is_local: bool) -> bytes:
-        """Only a caller of this user on this machine is told how to be let in by the other monitors."""
-        own, access = self._journal, self._monitor.address.access
-        about = {
-            "id": own.job,
+        """Returns the job's description as JSON. Only a local caller of this user gets the other monitors'
+        credentials."""
+        rank_journal, access = self._journal, self._monitor.address.access
+        description = {
+            "id": rank_journal.job,
             "program": " ".join(sys.argv),
-            "seconds": (clock.now() - own.began) / 1e9,
+            "seconds": (clock.now() - rank_journal.began) / 1e9,
             "run_dir": str(self._settings.run_dir or ""),
             "secret": access.secret if is_local else "",
             "encrypts": access.encrypts,
             "credentials": access.guard.for_observer() if is_local and access.guard else None,
-            "ranks": [(rank, each[:4]) for rank, each in self._everybody().items()],
+            "ranks": [(rank, each[:4]) for rank, each in self._all_monitors().items()],
         }
-        return json.dumps(about).encode()
+        return json.dumps(description).encode()
 
-    def _following(self) -> list[Address]:
-        """The other ranks' monitors, from the next one round."""
+    def _peers_in_ring_order(self) -> list[Address]:
+        """Returns the other ranks' monitors, starting with the next rank and wrapping around."""
         own, peers = self._journal.rank, self._peers
         return [peers[rank] for rank in sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))]
 
     def _spread_revocations(self, lists: bytes) -> None:
-        """Each rank that learns of a list tells those at distances of 1, 2, 4 and so on.
+        """Forwards revocation lists to the ranks at distances 1, 2, 4 and so on, as every rank does that learns of one.
 
-        Those that do not answer are told again, for as long as a job may wait for a silent rank.
+        The lists are resent to ranks that do not answer, for as long as a job may wait for a silent rank.
         """
         answered: set[str] = set()
 
-        def tell(seconds: float) -> list[int]:
+        def send_once(seconds: float) -> list[int]:
             """Returns the ranks that have yet to answer."""
-            numbers, following = {each.name: rank for rank, each in self._peers.items()}, self._following()
+            numbers, following = {each.name: rank for rank, each in self._peers.items()}, self._peers_in_ring_order()
             receivers = [following[2**power - 1] for power in range(len(following).bit_length())]
             missing = [each for each in receivers if each.name in numbers.keys() - answered]
             with suppress(OSError), closing(Client(by_port=True)) as client:
@@ -217,23 +219,23 @@ class Observer:
                         log.warning("secure: rank %d refuses a revocation list: %s", numbers[name], refusal.decode())
             return [numbers[each.name] for each in missing if each.name not in answered]
 
-        def go_on() -> None:
+        def retry() -> None:
             until, seconds = time.monotonic() + _SPREADING_AGAIN, 10 * first
-            while (silent := tell(seconds)) and time.monotonic() < until:
+            while (silent := send_once(seconds)) and time.monotonic() < until:
                 time.sleep(_SPREADING)
                 seconds += first  # A slow link needs longer.
             if silent:
                 log.warning("secure: a revocation list never reached %s; copy it there", named_ranks(silent))
 
-        if silent := tell(first := _SPREADING * (1 + len(lists) / _SPREADING_BYTES)):
+        if silent := send_once(first := _SPREADING * (1 + len(lists) / _SPREADING_BYTES)):
             log.warning(
                 "secure: %s did not confirm a revocation list within %.1f s; it is sent again for %g s",
                 *(named_ranks(silent), first, _SPREADING_AGAIN),
             )
-            start_thread("pycoll revocations", go_on)
+            start_thread("pycoll revocations", retry)
 
     def history(self) -> Report:
-        """The journal's, with what is known of the clock."""
+        """Returns the journal's history, with this rank's samples of the reference clock."""
         report = self._journal.history()
         report.reference, report.samples = self._reference[0] if self._reference else self._clock, list(self._samples)
         return report
@@ -242,13 +244,14 @@ class Observer:
         return self.history() if self._settings.timeline else self._journal.report(0)
 
     def sample_clock(self) -> None:
-        if self._reference and self._reference[0] != self._clock and (turn := self._turn()) is not None:
-            time.sleep(turn / _SAMPLES)
+        if self._reference and self._reference[0] != self._clock and (turn := self._sampling_turn()) is not None:
+            time.sleep(turn / _CLOCK_SAMPLE_RATE)
             with suppress(OSError), closing(Client()) as client:
                 self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
 
-    def _turn(self) -> int | None:
-        """How many ranks of a large job call the reference before this one. None if others do that for its clock."""
+    def _sampling_turn(self) -> int | None:
+        """Returns how many ranks of a large job sample the reference before this one; None if others do so for its
+        clock."""
         counts: Counter[str] = Counter()
         for rank in sorted(self._peers.keys() & self._clocks.keys()):
             if rank == self._journal.rank:
@@ -258,8 +261,9 @@ class Observer:
 
     # ---- Alarms
 
-    def _listen(self) -> None:
-        """Silences are logged here, since the flight recorder may be waiting for the very rank that is silent."""
+    def _read_alarms(self) -> None:
+        """Reads the core's alarms and logs silences. The flight recorder cannot log them, since it may be waiting for
+        the very rank that is silent."""
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
                 self._alarm.settimeout(self._silence_log.update(latest_silences(), time.monotonic()))
@@ -271,53 +275,58 @@ class Observer:
 
     # ---- Flight records
 
-    def _watch(self) -> None:
+    def _run_flight_recorder(self) -> None:
         due, earliest, next_sample = float("inf"), 0.0, 0.0
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
                 reasons = b""
                 until_due = max(due - time.monotonic(), 0) if due < float("inf") else None
                 with suppress(queue.Empty):
-                    reasons = self._reasons.get(timeout=_DRAIN if self._journal.drains else until_due)
+                    reasons = self._reasons.get(timeout=_DRAIN_SECONDS if self._journal.drains else until_due)
                 now = time.monotonic()
                 if _SIGNAL in reasons and (file := self._record(again=True)):
                     log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
                     self._ask_for_records()
-                if reasons and self._has_news():
-                    delay = min(_AFTER_FAILURE + _PER_RANK * max(len(self._peers) - _ASKED, 0), _LATEST)
+                if reasons and self._has_new_failure():
+                    delay = min(
+                        _RECORD_DELAY + _RECORD_DELAY_PER_RANK * max(len(self._peers) - _RECORDS_REQUESTED, 0),
+                        _MAX_RECORD_DELAY,
+                    )
                     due = min(due, max(now + delay, earliest))
                 if now >= due:
                     due, earliest = float("inf"), now + _BETWEEN_RECORDS
                     self.record_failure()
                 self._journal.drain()
                 if self._reference and now >= next_sample:
-                    self.sample_clock()  # the reference is asked eight times a second at most, by all together
+                    self.sample_clock()  # All ranks together sample the reference at most eight times a second.
                     again = self._settings.timeline and self._samples
                     next_sample = now + max(1, len(self._peers) / 8) if again else float("inf")
 
     def _last_failure(self) -> int:
         return max((group.report(0).failure.at for group in self._journal.groups), default=0)
 
-    def _has_news(self) -> bool:
+    def _has_new_failure(self) -> bool:
         return self._last_failure() > self._asked_after
 
     def record_failure(self) -> None:
-        """If there was one since the last call. Ranks that hang know of none, so they are asked.
+        """Writes a flight record if there was a failure since the last call, and asks other ranks for theirs, since
+        ranks that hang know of no failure.
 
         A loss that was survived gets a short record: all survivors know of it, and they are training again.
         """
-        if (self._has_news() or self._journal.error) and (self._peers or self._settings.flight_dir):
+        if (self._has_new_failure() or self._journal.error) and (self._peers or self._settings.flight_dir):
             failure = self._last_failure()
-            if failure < self._survived and not self._journal.error:
+            if failure < self._survived_at and not self._journal.error:
                 self._record(flight.FEW_EVENTS)
             else:
                 self._record()
-                is_shared = self._has_news() and len(self._peers) > _ASKED + 1
-                self._ask_for_records(_ASKED_BY_ALL if is_shared else _ASKED)
+                is_shared = self._has_new_failure() and len(self._peers) > _RECORDS_REQUESTED + 1
+                self._ask_for_records(_RECORDS_REQUESTED_IF_ALL_FAIL if is_shared else _RECORDS_REQUESTED)
             self._asked_after = failure
 
     def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
-        """events: of each communicator. again: also if nothing has happened since the last one."""
+        """Writes a flight record and returns its path, or None. events: how many of each communicator. again: write it
+        even if nothing has happened since the last one."""
         with self._lock:
             if self._exiting:
                 return None
@@ -339,14 +348,15 @@ class Observer:
                         draft.write_text(str(file.parent))
             return file
 
-    def _ask_for_records(self, count: int = _ASKED) -> None:
+    def _ask_for_records(self, count: int = _RECORDS_REQUESTED) -> None:
         with suppress(OSError), closing(Client()) as client:
-            client.ask(self._following()[:count], b"record %d" % self._journal.rank, _ANSWER)
+            client.ask(self._peers_in_ring_order()[:count], b"record %d" % self._journal.rank, _RECORD_TIMEOUT)
 
     # ---- The end
 
     def end(self, healthy: bool) -> None:
-        """Of the process, after its communicators'."""
+        """Writes the last record and hands in the final report. Called at the process's end, after its
+        communicators'."""
         if self._ended:
             return
         self._ended = True
@@ -356,22 +366,24 @@ class Observer:
             self.sample_clock()
         alone_among_others = not self._peers and (self._journal.is_joining or os.environ.get("WORLD_SIZE", "1") != "1")
         if self._journal.groups and not alone_among_others:
-            self._ending.run(self._journal.rank, self._everybody(), healthy)
+            self._ending.run(self._journal.rank, self._all_monitors(), healthy)
 
     def finish_records(self) -> None:
-        """Other threads write records, too, and would be cut off by the process's end with a draft left behind."""
+        """Stops new records, and waits for one that another thread is writing, so that no draft is left behind at
+        exit."""
         self._exiting = True
         self._silence_log.close(latest_silences())
-        if self._lock.acquire(timeout=_LAST_RECORD):
+        if self._lock.acquire(timeout=_EXIT_WAIT_SECONDS):
             self._lock.release()
 
     def _terminate(self, number: int, _frame: object) -> None:
-        """The process ends by way of end(), unless it is on that way."""
+        """Handles SIGTERM by exiting through end(), unless the process is already doing so."""
         if threading.main_thread().is_alive() and not self._ended:
             raise SystemExit(128 + number)
 
     def _end_child(self) -> None:
-        """multiprocessing keeps a child's exception to itself, and lets a forked one run nothing at exit."""
+        """Ends a child of multiprocessing, which hides the child's exception, and runs no exit handlers in a forked
+        one."""
         if self.ends_at_exit:
             return
         if (error := childs_error()) is not None:
@@ -380,12 +392,12 @@ class Observer:
         self.finish_records()
 
     def abandon(self) -> None:
-        """In a fork."""
+        """Closes the inherited sockets and restores the SIGTERM handler in a forked child."""
         _core.set_alarm(-1)
         if signal.getsignal(signal.SIGTERM) == self._terminate:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._monitor.abandon()
-        for each in (self._alarm, self._ringer, *([self._prometheus.socket] if self._prometheus else [])):
+        for each in (self._alarm, self._alarm_writer, *([self._prometheus.socket] if self._prometheus else [])):
             each.close()
 
 
@@ -393,7 +405,8 @@ _observer = PerProcess(Observer.abandon)
 
 
 def observer(settings: TraceSettings | None = None) -> Observer | None:
-    """Of the rank that calls, unless that is a thread. It is started by the first call whose settings want it."""
+    """Returns the calling rank's observer; None if the rank is a thread. The first call whose settings want one starts
+    it."""
     if is_thread():
         return None
     try:

@@ -1,4 +1,4 @@
-"""Whether a report that was read from a file can be one that a rank has written.
+"""Checks that a report that was read from a file is one that a rank could have written.
 
 Flight records of version 1 have no checksum, so only impossible values show that they are damaged.
 """
@@ -15,23 +15,23 @@ _SLACK = 60_000_000_000  # nanoseconds; events are timed by the processor's coun
 
 
 def check_report(report: Report) -> None:
-    """Raises ValueError that says what is impossible."""
+    """Raises ValueError, which names the impossible value, if the report has one."""
     _check_types(vars(report), str, "job host place error")
     _check_types(vars(report), int, "rank pid generation now wall steps")
     _check_types(vars(report), list, "step_ends")
-    if not all(_is(end, int) for end in report.step_ends):
+    if not all(_has_type(end, int) for end in report.step_ends):
         raise ValueError("its step_ends are not all whole numbers")
     for group in report.groups:
         _check_group(report, group)
 
 
-def _is(value: Any, kind: type) -> bool:
+def _has_type(value: Any, kind: type) -> bool:
     return isinstance(value, kind) and not (isinstance(value, int) and abs(value) >> 63)
 
 
 def _check_types(fields: dict[str, Any], kind: type, names: str) -> None:
     for name in names.split():
-        if not _is(fields[name], kind):
+        if not _has_type(fields[name], kind):
             raise ValueError(f"its field {name} is {fields[name]!r:.40}, wanted {kind.__name__}")
 
 
@@ -40,7 +40,7 @@ def _check_group(report: Report, group: GroupReport) -> None:
     _check_types(fields, str, "id transport sentence")
     _check_types(fields, int, "rank made begun dropped queued culprit fatal at")
     _check_types(fields, list, "members codecs")
-    if not all(_is(member, int) for member in group.members) or group.rank not in group.members:
+    if not all(_has_type(member, int) for member in group.members) or group.rank not in group.members:
         raise ValueError(f"communicator {group.id} has members {group.members!r:.40}, without rank {group.rank}")
     events, done = np.concatenate([group.events, group.under_way]), group.events
     collectives = done["sequence"][done["kind"] < SEND]
@@ -60,8 +60,8 @@ def _check_group(report: Report, group: GroupReport) -> None:
         "a number": np.append(np.diff(collectives) > 0, (collectives > 0) & (collectives <= group.begun)),
         "a direction": np.isin(group.transfers["incoming"], (0, 1)),
     }
-    for what, fits in possible.items():
+    for subject, fits in possible.items():
         if not fits.all():
-            raise ValueError(f"an event of communicator {group.id} has {what} that is invalid")
+            raise ValueError(f"an event of communicator {group.id} has {subject} that is invalid")
     for event in events:
-        call_of(event)  # raises InvalidArgument, a ValueError, for a call that there is not
+        call_of(event)  # raises InvalidArgument, a ValueError, for a call that does not exist

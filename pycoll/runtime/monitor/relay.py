@@ -1,6 +1,6 @@
-"""Asks the monitors of many ranks by way of some of them. Each asks a few others, and replies for all below it.
+"""Queries the monitors of many ranks through a tree. Each relay queries a few others, and replies for its subtree.
 
-The tree is made anew for each question, of ranks that have just answered, so a rank that is stopped hides no other.
+The tree is rebuilt for each query from ranks that have just answered, so a stopped rank hides no other.
 """
 
 import json
@@ -15,39 +15,40 @@ from .monitor import Address
 
 FEW = 16  # monitors that are asked directly
 DEGREE = 8  # parts into which more are divided
-RELAYED = (b"look",)  # requests that a rank passes on. They change nothing, and who may watch may make them.
-_CANDIDATES = 1, 3, 8  # of a part, that are greeted at once; the next number counts once some have been silent
-_LONGEST = 600.0  # seconds that a rank spends on a question
+RELAYED = (b"look",)  # Requests that a rank forwards. They change nothing, and any observer may make them.
+_CANDIDATES = 1, 3, 8  # monitors of a part that are probed at once; the next number applies after some were silent
+_MAX_SECONDS = 600.0  # that a rank spends on a query
 
 Bundle = dict[str, bytes]
 
 
 class Survey(NamedTuple):
-    """By the monitors' names. ended: nothing is there, as against something that does not answer."""
+    """The result of querying monitors. answers: by name. ended: the monitors that have gone, as opposed to silent
+    ones."""
 
     answers: Bundle
     ended: set[str]
 
 
 def pack(bundle: Mapping[str, bytes], *notes: object) -> bytes:
-    """A line of JSON with the names, the lengths and the notes; then the bytes."""
+    """Packs a bundle as a line of JSON with the names, the lengths and the notes, followed by the bytes."""
     head = json.dumps([{name: len(each) for name, each in bundle.items()}, *notes])
     return b"".join([head.encode(), b"\n", *bundle.values()])
 
 
 def unpack(packed: bytes) -> tuple[Bundle, list[list[str]]]:
-    """Raises ValueError."""
-    at, bundle = packed.index(b"\n") + 1, {}
-    lengths, *notes = json.loads(packed[:at])
+    """Returns the bundle and the notes that pack() was given. Raises ValueError."""
+    offset, bundle = packed.index(b"\n") + 1, {}
+    lengths, *notes = json.loads(packed[:offset])
     for name, length in lengths.items():
-        bundle[name] = packed[at : (at := at + length)]
+        bundle[name] = packed[offset : (offset := offset + length)]
     return bundle, notes
 
 
 def survey(client: Client, addresses: Sequence[Address], request: bytes, seconds: float) -> Survey:
-    """What has come in time. request: one of RELAYED."""
+    """Queries monitors, through relays if there are many, and returns what arrived in time. request: one of RELAYED."""
     if len(addresses) <= FEW:
-        return _directly(client, addresses, request, seconds)
+        return _query_directly(client, addresses, request, seconds)
     until, found = time.monotonic() + seconds, Survey({}, set())
     relays = _find_relays(client, _parts(addresses), seconds / 2, found.ended)
     left = max(until - time.monotonic(), seconds / 2)
@@ -55,38 +56,39 @@ def survey(client: Client, addresses: Sequence[Address], request: bytes, seconds
         relay.name: b"relay " + json.dumps([request.decode(), 0.8 * left, [each.name for each in part]]).encode()
         for relay, part in relays
     }
-    strange = set()
+    unknown_names = set()
     for reply in client.ask([relay for relay, _ in relays], questions, left).values():
         answers, (ended, unknown) = unpack(reply)
         found.answers.update(answers)
         found.ended.update(ended)
-        strange.update(unknown)
-    if strange:  # The members have changed, and the caller or a relay has yet to learn of it.
-        rest = _directly(client, [each for each in addresses if each.name in strange], request, seconds / 8)
+        unknown_names.update(unknown)
+    if unknown_names:  # The members have changed, and the caller or a relay has yet to learn of it.
+        rest = _query_directly(client, [each for each in addresses if each.name in unknown_names], request, seconds / 8)
         found.answers.update(rest.answers)
         found.ended.update(rest.ended)
     return found
 
 
 def relay(question: bytes, known: Sequence[Address]) -> bytes:
-    """The reply to a request "relay". A rank calls only monitors of its own job. Raises OSError and ValueError."""
+    """Returns the reply to a "relay" request. A rank calls only monitors of its own job. Raises OSError and
+    ValueError."""
     request, seconds, names = json.loads(question)
     if request.encode() not in RELAYED:
         raise ValueError(f"a monitor does not relay the request {request[:20]!r}")
     by_name, names = {address.name: address for address in known}, list(dict.fromkeys(names))
     with closing(Client()) as client:
         part = [by_name[name] for name in names if name in by_name]
-        found = survey(client, part, request.encode(), min(seconds, _LONGEST))
+        found = survey(client, part, request.encode(), min(seconds, _MAX_SECONDS))
     return pack(found.answers, list(found.ended), [name for name in names if name not in by_name])
 
 
-def _directly(client: Client, addresses: Sequence[Address], request: bytes, seconds: float) -> Survey:
+def _query_directly(client: Client, addresses: Sequence[Address], request: bytes, seconds: float) -> Survey:
     answers = client.ask(addresses, request, seconds)
     return Survey(answers, {each.name for each in addresses if each.name not in answers and client.has_ended(each)})
 
 
 def _parts(addresses: Sequence[Address]) -> list[list[Address]]:
-    """At least two. Nodes stay whole, until one is left."""
+    """Splits monitors into at least two parts. A node's monitors stay together, unless there is only one node."""
     nodes: dict[tuple[str, ...], list[Address]] = {}
     for address in addresses:
         nodes.setdefault(tuple(address.hosts), []).append(address)
@@ -99,8 +101,9 @@ def _parts(addresses: Sequence[Address]) -> list[list[Address]]:
 def _find_relays(
     client: Client, parts: list[list[Address]], seconds: float, ended: set[str]
 ) -> list[tuple[Address, list[Address]]]:
-    """For each part a rank that answers, if one is found in time. ended: gets those that are found to have."""
-    # The first of a part comes first, since there may be a connection to it. The others are on any of its nodes.
+    """Returns for each part a rank that answers in time, if any, with the part. Adds monitors that have gone to
+    `ended`."""
+    # A part's first monitor is tried first, since a connection to it may exist. The others are tried in random order.
     untried = [[part[0], *random.SystemRandom().sample(part[1:], len(part) - 1)] for part in parts]
     relays: dict[int, Address] = {}
     until, silences = time.monotonic() + seconds, 0
@@ -109,13 +112,13 @@ def _find_relays(
         asked = {index: rest[:count] for index, rest in enumerate(untried) if rest and index not in relays}
         if not asked:
             break
-        greeted = [address for candidates in asked.values() for address in candidates]
-        there, gone = _directly(client, greeted, b"hello", min(left, seconds / len(_CANDIDATES)))
+        probed = [address for candidates in asked.values() for address in candidates]
+        alive, gone = _query_directly(client, probed, b"hello", min(left, seconds / len(_CANDIDATES)))
         ended |= gone
-        silences += len(there) + len(gone) < len(greeted)
+        silences += len(alive) + len(gone) < len(probed)
         for index, candidates in asked.items():
             del untried[index][:count]
-            if first := next((address for address in candidates if address.name in there), None):
+            if first := next((address for address in candidates if address.name in alive), None):
                 relays[index] = first
         client.keep({address.name for address in relays.values()})
     return [(found, [each for each in parts[index] if each.name not in ended]) for index, found in relays.items()]

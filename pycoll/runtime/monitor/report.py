@@ -1,4 +1,4 @@
-"""What a rank says of itself at one moment: to `pycoll top`, in a flight record, for a timeline."""
+"""A rank's report of its state at one moment, for `pycoll top`, flight records and timelines."""
 
 import json
 from dataclasses import dataclass, field, replace
@@ -8,7 +8,8 @@ import numpy as np
 
 from .events import EVENT, TRANSFER
 
-RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000  # events count where steps are not known; nanoseconds
+# What counts as recent: the last steps, or the last events if steps are not known, and at least these nanoseconds.
+RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000
 NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, though the program has gone on
 PROGRAM = "program"  # the row of spans on the rank's own thread
 _MARKS = ("version", "crc32")
@@ -16,7 +17,7 @@ _ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
 
 
 class Failure(NamedTuple):
-    """A communicator's last. culprit: -1 if none was named. at: 0 if there was no failure."""
+    """A communicator's last failure. culprit: -1 if none was named. at: 0 if there was no failure."""
 
     sentence: str
     culprit: int
@@ -26,8 +27,11 @@ class Failure(NamedTuple):
 
 @dataclass
 class GroupReport:
-    """Of one communicator. id: the same on all its ranks. rank: this one among `members`. begun: collectives so far.
-    made: when. dropped: events that are lost."""
+    """One communicator's part of a report.
+
+    id: the same on all its ranks. rank: this one among `members`. begun: the collectives so far. made: when it was
+    created. dropped: the number of events that were lost.
+    """
 
     id: str
     members: list[int]
@@ -46,10 +50,13 @@ class GroupReport:
 
 @dataclass
 class Report:
-    """now, wall: clock.now(), and nanoseconds since 1970. place: of the main thread, "train.py:88". error: that ends
-    the rank. steps: how many there were; step_ends: of the last ones. sums: Journal.sums(). clock: clock.identity().
-    reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen, and the spans
-    of codecs, which have their arguments at the end."""
+    """One rank's state at one moment.
+
+    now, wall: clock.now(), and nanoseconds since 1970. place: where the main thread is, "train.py:88". error: the
+    exception that ends the rank. steps: their number. step_ends: when the last ones ended. sums: Journal.sums(). clock:
+    clock.identity(). reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen,
+    and the spans of codecs, which have their arguments at the end.
+    """
 
     job: str
     rank: int
@@ -70,7 +77,8 @@ class Report:
     ranges: list[Any] = field(default_factory=list)
 
     def recent(self) -> Report:
-        """With the events of the last three steps, or of 0.1 s if that is more; and of a recent failure."""
+        """Returns a copy with only the events of the last three steps, or of 0.1 s if that is more, and of a recent
+        failure."""
         ends = [group.events["ended"] for group in self.groups]
         last = sorted(end for each in ends for end in each[-_RECENT_EVENTS:].tolist())[-_RECENT_EVENTS:]
         if not last:
@@ -90,25 +98,26 @@ class Report:
         return replace(self, groups=groups)
 
     def pack(self, **marks: int) -> bytes:
-        """A line of JSON, then the arrays. Nothing in it is ever run. marks: version and crc32 of a flight record."""
+        """Serializes the report as a line of JSON followed by the arrays, so reading it runs no code. marks: the
+        version and crc32 of a flight record."""
         groups = [vars(group) | {name: len(getattr(group, name)) for name in _ARRAYS} for group in self.groups]
         arrays = [getattr(group, name).tobytes() for group in self.groups for name in _ARRAYS]
         return b"".join([json.dumps(marks | vars(self) | {"groups": groups}).encode(), b"\n", *arrays])
 
     @staticmethod
     def unpack(packed: bytes) -> Report:
-        """Raises ValueError if it is no report."""
-        at = packed.index(b"\n") + 1
+        """Returns the report that pack() has serialized. Raises ValueError if the bytes are not one."""
+        offset = packed.index(b"\n") + 1
         try:
-            fields = json.loads(packed[:at].decode())
+            fields = json.loads(packed[:offset].decode())
             fields = {name: value for name, value in fields.items() if name not in _MARKS}
             for group in fields["groups"]:
                 group["failure"] = Failure(*group["failure"])
                 for name, layout in _ARRAYS.items():
-                    group[name] = np.frombuffer(packed, layout, group[name], at)
-                    at += group[name].nbytes
-            if at != len(packed):
-                raise ValueError(f"a report of {len(packed)} bytes whose events end at {at}")
+                    group[name] = np.frombuffer(packed, layout, group[name], offset)
+                    offset += group[name].nbytes
+            if offset != len(packed):
+                raise ValueError(f"a report of {len(packed)} bytes whose events end at {offset}")
             fields["groups"] = [GroupReport(**group) for group in fields["groups"]]
             return Report(**fields)
         except (AttributeError, KeyError, OverflowError, TypeError) as error:

@@ -1,4 +1,4 @@
-"""Ranks on other machines that give no sign of life: what a rank logs of them, and the verdict of all who miss them."""
+"""Logs ranks on other machines that miss their heartbeats, and derives a verdict from all ranks that miss them."""
 
 import threading
 from collections.abc import Collection, Iterable, Mapping
@@ -10,13 +10,13 @@ from .units import duration
 from .verdict import Verdict
 
 # The log's rate is limited by a token bucket. A token pays for all changes since the last one.
-_TOKENS, _REFILL = 10, 30.0  # at most; seconds until there is one more
-_GATHER = 0.25  # seconds between two tokens at least, since the ranks of one outage are missed one after the other
-_NAMED = 6  # hosts, or runs of ranks, in a sentence
+_TOKENS, _REFILL_SECONDS = 10, 30.0  # the bucket's capacity, and the time to gain one token
+_MIN_INTERVAL = 0.25  # seconds between two tokens, since the ranks of one outage are missed one after the other
+_MAX_NAMES = 6  # hosts, or runs of ranks, in a sentence
 
 
 class Silence(NamedTuple):
-    """The latest of a rank. state: "silent", "heard" or "lost". number: of silences that the rank has had."""
+    """A rank's latest period of silence. state: "silent", "heard" or "lost". number: how many periods it has had."""
 
     rank: int
     host: str
@@ -25,12 +25,12 @@ class Silence(NamedTuple):
     number: int
 
 
-#: By silent rank, and then by the rank that misses it.
+#: The silences by silent rank, and then by the rank that misses it.
 Missed = Mapping[int, Mapping[int, Silence]]
 
 
 def latest_silences() -> list[Silence]:
-    """As this process sees them."""
+    """Returns each rank's latest silence, as this process sees it."""
     return [Silence(*each) for each in _core.silences()]
 
 
@@ -51,9 +51,9 @@ class SilenceLog:
         with self._lock:
             if self._closed or not (changed := self._changed(silences)):
                 return None
-            if (early := self._spent_at + max(_GATHER, (1 - self._tokens) * _REFILL) - now) > 0:
+            if (early := self._spent_at + max(_MIN_INTERVAL, (1 - self._tokens) * _REFILL_SECONDS) - now) > 0:
                 return early
-            self._tokens = min(self._tokens + (now - self._spent_at) / _REFILL, _TOKENS) - 1
+            self._tokens = min(self._tokens + (now - self._spent_at) / _REFILL_SECONDS, _TOKENS) - 1
             self._spent_at = now
             self._write(changed)
             return None
@@ -66,21 +66,22 @@ class SilenceLog:
                 self._write([each for each in self._changed(silences) if each.state != "silent"])
 
     def _changed(self, silences: Iterable[Silence]) -> list[Silence]:
-        """A loss has its own error, so it is news here only where the log says that the job waits."""
+        """Returns the silences that have changed since they were logged. A loss has its own error, so it is included
+        only if the log last said that the job waits for that rank."""
         return [
             each
             for each in silences
-            if ((last := self._last(each)).state, last.number) != (each.state, each.number)
+            if ((last := self._last_logged(each)).state, last.number) != (each.state, each.number)
             and (each.state != "lost" or last.state == "silent")
         ]
 
-    def _last(self, silence: Silence) -> Silence:
+    def _last_logged(self, silence: Silence) -> Silence:
         return self._logged.get(silence.rank) or silence._replace(state="heard", number=0)
 
     def _write(self, changed: Collection[Silence]) -> None:
         for state in ("heard", "lost", "silent"):
             if some := [each for each in changed if each.state == state]:
-                times = max(each.number - self._last(each).number for each in some)
+                times = max(each.number - self._last_logged(each).number for each in some)
                 repeated = f" ({times} silences since the last warning)" if times > 1 else ""
                 fields = {"silence": state, "peers": [each.rank for each in some]}
                 log.warning("%s%s", _sentence(state, some), repeated, extra={"fields": fields})
@@ -88,13 +89,14 @@ class SilenceLog:
 
 
 def silence_of(missed: Missed, answering: Collection[int]) -> Verdict | None:
-    """Both sides of a cut miss each other. It blames the side that does not answer, or else those whom most miss."""
+    """Returns a verdict on silent ranks, if any. Both sides of a partition miss each other, so it blames the side that
+    does not answer, or else the ranks that most others miss."""
     if not missed:
         return None
     most = max(map(len, missed.values()))
     culprits = sorted(missed.keys() - set(answering) or (rank for rank in missed if len(missed[rank]) == most))
     silences = [longest(missed[rank].values()) for rank in culprits]
-    witnesses = _some_ranks({witness for rank in culprits for witness in missed[rank]})
+    witnesses = _abbreviated_ranks({witness for rank in culprits for witness in missed[rank]})
     return Verdict("silence", culprits, "", f"{_have_been_silent(silences)}, as seen by {witnesses}")
 
 
@@ -107,25 +109,27 @@ def _sentence(state: str, silences: Collection[Silence]) -> str:
     if state == "silent":
         return f"{_have_been_silent(silences)}; the job waits for {pronoun}"
     outcome = "responding again" if state == "heard" else "no longer waited for"
-    return f"{_who(silences)} {verb} {outcome} after {_how_long(silences)} of silence"
+    return f"{_ranks_and_hosts(silences)} {verb} {outcome} after {_longest_duration(silences)} of silence"
 
 
 def _have_been_silent(silences: Collection[Silence]) -> str:
-    return f"{_who(silences)} {'has' if len(silences) == 1 else 'have'} been silent for {_how_long(silences)}"
+    verb = "has" if len(silences) == 1 else "have"
+    return f"{_ranks_and_hosts(silences)} {verb} been silent for {_longest_duration(silences)}"
 
 
-def _how_long(silences: Collection[Silence]) -> str:
+def _longest_duration(silences: Collection[Silence]) -> str:
     return f"{'up to ' * (len(silences) > 1)}{duration(longest(silences).seconds * 1e9)}"
 
 
-def _who(silences: Collection[Silence]) -> str:
+def _ranks_and_hosts(silences: Collection[Silence]) -> str:
     hosts = list(dict.fromkeys(each.host for each in silences))
-    return f"{_some_ranks([each.rank for each in silences])} on host{'s' * (len(hosts) > 1)} {_some(hosts, len(hosts))}"
+    ranks = _abbreviated_ranks([each.rank for each in silences])
+    return f"{ranks} on host{'s' * (len(hosts) > 1)} {_abbreviated(hosts, len(hosts))}"
 
 
-def _some_ranks(ranks: Collection[int]) -> str:
-    return _some(named_ranks(ranks).split(", "), len(ranks))
+def _abbreviated_ranks(ranks: Collection[int]) -> str:
+    return _abbreviated(named_ranks(ranks).split(", "), len(ranks))
 
 
-def _some(names: list[str], total: int) -> str:
-    return ", ".join(names[:_NAMED]) + (f", ... ({total} in all)" if len(names) > _NAMED else "")
+def _abbreviated(names: list[str], total: int) -> str:
+    return ", ".join(names[:_MAX_NAMES]) + (f", ... ({total} in all)" if len(names) > _MAX_NAMES else "")

@@ -1,4 +1,4 @@
-"""Verdicts on jobs that go on, but slowly: a rank that comes late, a codec that takes long, a link that is narrow.
+"""Diagnoses jobs that run slowly because of a straggler, a slow codec or a slow link.
 
 Each rule says how much time its suspect has cost beyond what the median rank or link takes; the highest cost wins. The
 worst operation is left out of a cost unless it is long, since any rank loses its core now and then.
@@ -14,10 +14,11 @@ from .report import Report
 from .units import duration
 from .verdict import Verdict, Views, by_group
 
-_LEAST, _LEAST_SHARE = 10_000_000, 0.1  # of a cost that is named: nanoseconds, and of the time that is looked at
-_LONG = 100_000_000  # nanoseconds that count though they were lost only once
+# A reported cost has at least these nanoseconds, and this share of the examined time.
+_MIN_COST, _MIN_COST_SHARE = 10_000_000, 0.1
+_LONG_DELAY = 100_000_000  # nanoseconds: such a delay counts even if it occurred only once
 _CODEC_FACTOR, _LINK_FACTOR = 2, 4  # times the median
-_LEAST_TRANSIT = 5_000_000  # nanoseconds
+_MIN_TRANSIT = 5_000_000  # nanoseconds
 
 Finding = tuple[int, Verdict]  # with its cost
 
@@ -25,14 +26,14 @@ Finding = tuple[int, Verdict]  # with its cost
 def slowdown_of(reports: Sequence[Report]) -> Verdict | None:
     findings: list[Finding] = []
     for views in by_group(reports).values():
-        if len(views) > 1 and (table := _common(views)) is not None:
-            least = max(_LEAST, _LEAST_SHARE * int(table["ended"][0, -1] - table["started"][0, 0]))
-            findings += [*_straggler(views, table, least), *_codec(views, table, least), *_link(views, table)]
+        if len(views) > 1 and (table := _common_events(views)) is not None:
+            least = max(_MIN_COST, _MIN_COST_SHARE * int(table["ended"][0, -1] - table["started"][0, 0]))
+            findings += [*_straggler(views, table, least), *_slow_codec(views, table, least), *_slow_link(views, table)]
     return max(findings)[1] if findings else None
 
 
-def _common(views: Views) -> np.ndarray | None:
-    """[rank, collective]: the events that all have."""
+def _common_events(views: Views) -> np.ndarray | None:
+    """Returns the events of the collectives that all ranks have, as [rank, collective]; None if there are none."""
     parts = [group.events.tobytes() for _, group in views.values()]
     if not all(parts):
         return None
@@ -47,18 +48,19 @@ def _common(views: Views) -> np.ndarray | None:
 
 
 def _cost(losses: np.ndarray) -> np.ndarray:
-    """Over the last axis."""
+    """Sums delays over the last axis, leaving out the worst one unless it is long."""
     worst = losses.max(-1)
-    return losses.sum(-1) - worst * (worst < _LONG)
+    return losses.sum(-1) - worst * (worst < _LONG_DELAY)
 
 
 def _median_high(values: np.ndarray) -> np.ndarray:
-    """Over ranks."""
+    """Returns the high median over ranks, which are the first axis."""
     return np.sort(values, 0)[len(values) // 2]
 
 
 def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
-    """Who comes last waits least. But not who was held up in the operation before, or in another communicator."""
+    """Yields a finding on the rank that arrives last, and so waits least. A rank is not blamed for being held up in the
+    previous operation, or in another communicator."""
     late = _median_high(table["meet"]) - table["meet"]
     costs = _cost(late)
     costs -= np.sort(costs)[(len(costs) - 1) // 2].clip(0)  # ranks may take turns
@@ -79,7 +81,7 @@ def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Findin
 
 
 def _busy(report: Report, row: np.ndarray) -> int:
-    """Nanoseconds in collectives of any communicator, from the first of these to the last."""
+    """Returns the nanoseconds that a rank spent in collectives of any communicator, during the events of `row`."""
     total = 0
     for group in report.groups:
         events = group.events[group.events["kind"] < SEND]
@@ -90,7 +92,7 @@ def _busy(report: Report, row: np.ndarray) -> int:
     return total
 
 
-def _codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
+def _slow_codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
     spent = table["encode"] + table["decode"]
     if not spent.any():
         return
@@ -110,36 +112,37 @@ def _codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
 
 
 def _transits(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarray]:
-    """By sender and receiver on two hosts, for each collective: how long the receiver still waited once the sender had
-    posted its last message. Both count from the moment when all had met. -1: nothing went that way."""
+    """Returns, by sender and receiver on different hosts, how long the receiver still waited in each collective after
+    the sender had posted its last message. Both count from when all ranks had arrived. -1 means that nothing was
+    sent."""
     first, count = int(table["sequence"][0, 0]), table.shape[1]
-    posted, came = {}, {}
+    posted, received = {}, {}
     for rank, (report, group) in views.items():
         for sequence, _, met, ended, wait, peer, incoming in group.transfers.tolist():
             if not 0 <= sequence - first < count or peer not in views or views[peer][0].host == report.host:
                 continue
             if incoming:
-                came[peer, rank, sequence] = ended - met, wait
+                received[peer, rank, sequence] = ended - met, wait
             else:
                 posted[rank, peer, sequence] = ended - met
     transits: dict[tuple[int, int], np.ndarray] = {}
-    for key in came.keys() & posted.keys():
+    for key in received.keys() & posted.keys():
         if key[:2] not in transits:
             transits[key[:2]] = np.full(count, -1)
-        transits[key[:2]][key[2] - first] = max(min(came[key][0] - posted[key], came[key][1]), 0)
+        transits[key[:2]][key[2] - first] = max(min(received[key][0] - posted[key], received[key][1]), 0)
     return transits
 
 
-def _link(views: Views, table: np.ndarray) -> Iterator[Finding]:
+def _slow_link(views: Views, table: np.ndarray) -> Iterator[Finding]:
     if len({report.host for report, _ in views.values()}) < 2 or len(transits := _transits(views, table)) < 2:
         return
     costs = {link: int(_cost(each.clip(0))) for link, each in transits.items()}
     sender, receiver = worst = max(costs, key=costs.__getitem__)
     usual = statistics.median_low(costs.values())
-    long = transits[worst][transits[worst] >= max(_LEAST_TRANSIT, transits[worst].max() / 4)]
-    if not len(long) or _cost(long) < max(_LEAST, _LINK_FACTOR * usual):
+    long = transits[worst][transits[worst] >= max(_MIN_TRANSIT, transits[worst].max() / 4)]
+    if not len(long) or _cost(long) < max(_MIN_COST, _LINK_FACTOR * usual):
         return
-    # The end that has more of the delay; a single link goes by its receiver.
+    # The culprit is the end with more of the delay; for a single link it is the receiver.
     odd = {link: cost for link, cost in costs.items() if cost > max(_LINK_FACTOR * usual, costs[worst] / 4)}
     culprit = max((receiver, sender), key=lambda rank: sum(cost for link, cost in odd.items() if rank in link))
     event = table[0, transits[worst].argmax()]

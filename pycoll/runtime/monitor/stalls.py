@@ -1,4 +1,4 @@
-"""Verdicts on ranks that wait and wait: follows who waits for whom, over all communicators, to who waits for nobody."""
+"""Diagnoses stalls by following the wait-for graph, over all communicators, to the ranks that wait for nobody."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -12,13 +12,13 @@ from .report import NEWS, GroupReport, Report
 from .units import duration
 from .verdict import Verdict, Views, by_group
 
-_LONG = 300_000_000  # nanoseconds
-_LONG_UNHEEDED = 5_000_000_000  # of an operation that the program has not waited for; it may be polling
-_ANY = -1
+_STALL_NS = 300_000_000  # after which a wait is a stall
+_UNAWAITED_STALL_NS = 5_000_000_000  # for an operation that the program has not waited for; it may be polling
+_ANY_SOURCE = -1
 
 
 class Wait(NamedTuple):
-    """Of a rank, in an operation that is under way or has failed. Ranks in one collective share `awaited`."""
+    """A rank's wait in an operation that is under way or has failed. Ranks in one collective share `awaited`."""
 
     event: np.void
     nanoseconds: int
@@ -26,7 +26,7 @@ class Wait(NamedTuple):
 
 
 def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
-    """By rank, those of at least so many nanoseconds; a collective's before a message's."""
+    """Returns each rank's wait, if it has lasted `least` nanoseconds. A collective takes precedence over a message."""
     waits: dict[int, Wait] = {}
     for views in by_group(reports).values():
         absent: dict[int, list[int]] = {}  # by sequence
@@ -36,37 +36,38 @@ def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
                 sequence, peer = int(event["sequence"]), int(event["awaited"])
                 if event["kind"] < SEND:
                     if sequence not in absent:
-                        absent[sequence] = _absent(views, group.members, sequence)
-                    # Of collectives that overlap, the oldest holds up the others.
+                        absent[sequence] = _absent_ranks(views, group.members, sequence)
+                    # Among overlapping collectives, the oldest holds up the others.
                     if rank not in absent[sequence] and rank not in in_collective:
                         in_collective.add(rank)
                         waits[rank] = Wait(event, spent, absent[sequence])
-                elif not _goes_on(report, event):
+                elif not _makes_other_calls(report, event):
                     waits.setdefault(rank, Wait(event, spent, [peer]))
     return waits
 
 
 def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
-    """silent: what is said of a rank that has no report."""
-    waits = waits_of(reports, _LONG)
-    stuck = {rank: wait for rank, wait in waits.items() if wait.awaited not in ([], [_ANY])}
-    # Where fewest are missing, the cause is nearest.
+    """Returns a verdict on a hang, a straggler or a deadlock, if any. silent: the phrase for a rank without a
+    report."""
+    waits = waits_of(reports, _STALL_NS)
+    stuck = {rank: wait for rank, wait in waits.items() if wait.awaited not in ([], [_ANY_SOURCE])}
+    # The wait with the fewest missing ranks is closest to the cause.
     for wait in sorted(stuck.values(), key=lambda w: (w.event["kind"] >= SEND, len(w.awaited), -w.nanoseconds)):
         if culprits := [rank for rank in wait.awaited if rank not in waits]:
             waiting = [rank for rank, other in stuck.items() if other.awaited is wait.awaited]
             operation, report = describe(wait.event), next((r for r in reports if r.rank == culprits[0]), None)
             sentence = (
                 f"{named_ranks(culprits)} kept {named_ranks(waiting)} waiting for {duration(wait.nanoseconds)} in "
-                f"{operation}: rank {culprits[0]} {_whereabouts(report) if report else silent}"
+                f"{operation}: rank {culprits[0]} {_describe_location(report) if report else silent}"
             )
             return Verdict(
-                "straggler" if _is_habit(reports, culprits[0], wait) else "hang", culprits, operation, sentence
+                "straggler" if _is_often_late(reports, culprits[0], wait) else "hang", culprits, operation, sentence
             )
     return _deadlock(stuck)
 
 
-def _is_habit(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
-    """Whether it has lately been about as late, twice, and has come after all."""
+def _is_often_late(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
+    """Whether the culprit has recently been about as late at least twice, and has arrived in the end."""
     recent = (group.events for report in reports for group in report.recent().groups)
     return wait.event["outcome"] != FAILED and any(
         np.count_nonzero((events["late"] == culprit) & (events["meet"] > wait.nanoseconds / 2)) > 1 for events in recent
@@ -75,41 +76,42 @@ def _is_habit(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
 
 def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:
     for i, started in enumerate(group.under_way["started"].tolist()):
-        if report.now - started >= (_LONG_UNHEEDED if least and not group.under_way["blocked"][i] else least):
+        if report.now - started >= (_UNAWAITED_STALL_NS if least and not group.under_way["blocked"][i] else least):
             yield group.under_way[i], report.now - started
     if group.failure.fatal and is_current(report, group):
         for event in group.events[group.events["outcome"] == FAILED]:
             yield event, int(event["ended"] - event["started"])
 
 
-def _goes_on(report: Report, message: np.void) -> bool:
-    """Whether the rank makes other calls: then it is some thread in the background that waits for the message."""
-    lately = max(message["started"] + _LONG // 3, report.now - NEWS)
+def _makes_other_calls(report: Report, message: np.void) -> bool:
+    """Whether the rank makes other calls, which means that a background thread is waiting for the message."""
+    lately = max(message["started"] + _STALL_NS // 3, report.now - NEWS)
     return any(len(group.events) and group.events["enqueued"][-1] > lately for group in report.groups)
 
 
-def _absent(views: Views, members: list[int], sequence: int) -> list[int]:
-    """Who has not come to a collective; or else came when it had failed; or else says nothing."""
+def _absent_ranks(views: Views, members: list[int], sequence: int) -> list[int]:
+    """Returns the ranks that have not reached a collective; or else those without a report; or else those that arrived
+    after it had failed."""
     if behind := sorted(rank for rank, (_, group) in views.items() if group.begun < sequence):
         return behind
     silent = [rank for rank in members if rank not in views]
     if not any(group.failure.fatal for _, group in views.values()):
         return silent
-    there = {
+    event_by_rank = {
         rank: event
         for rank, (_, group) in views.items()
         for event in group.events[(group.events["sequence"] == sequence) & (group.events["kind"] < SEND)]
     }
-    if silent:  # whose files may just be elsewhere
+    if silent:  # Their records may just be elsewhere.
         return (
-            sorted({int(event[field]) for event in there.values() for field in ("late", "awaited")} & {*silent})
+            sorted({int(event[field]) for event in event_by_rank.values() for field in ("late", "awaited")} & {*silent})
             or silent
         )
-    spent = {rank: event["ended"] - event["started"] for rank, event in there.items()}
+    spent = {rank: event["ended"] - event["started"] for rank, event in event_by_rank.items()}
     return sorted(rank for rank in spent if spent[rank] < max(spent.values()) / 10)
 
 
-def _whereabouts(report: Report) -> str:
+def _describe_location(report: Report) -> str:
     where = f"is at {report.place} on {report.host}" if report.place else f"is on {report.host}"
     ends = [group.events[-1] for group in report.groups if len(group.events)]
     if not ends:
@@ -119,7 +121,8 @@ def _whereabouts(report: Report) -> str:
 
 
 def _deadlock(stuck: dict[int, Wait]) -> Verdict | None:
-    """Ranks that wait for each other in a circle. The fewest that do the same are the culprits."""
+    """Returns a verdict on ranks that wait for each other in a cycle. The smallest group with the same call is
+    blamed."""
     while free := [rank for rank, wait in stuck.items() if not stuck.keys() & wait.awaited]:
         stuck = {rank: wait for rank, wait in stuck.items() if rank not in free}
     parties: dict[tuple[str, str], list[int]] = {}
@@ -132,6 +135,6 @@ def _deadlock(stuck: dict[int, Wait]) -> Verdict | None:
         return None
     order = sorted(parties.items(), key=lambda party: len(party[1]))
     culprits = sorted(rank for _, ranks in order if len(ranks) == len(order[0][1]) for rank in ranks)
-    evidence = "; ".join(f"{named_ranks(ranks)} for {whom} in {call}" for (call, whom), ranks in order[:4])
+    evidence = "; ".join(f"{named_ranks(ranks)} for {peers} in {call}" for (call, peers), ranks in order[:4])
     since = duration(min(wait.nanoseconds for wait in stuck.values()))
     return Verdict("deadlock", culprits, order[0][0][0], f"ranks have waited for each other for {since}: {evidence}")

@@ -29,7 +29,7 @@ _ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
 
 
 def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
-    """reports: as Observer.history() gives them. "traceEvents" is an iterator; times are microseconds."""
+    """Builds the trace from reports of Observer.history(). "traceEvents" is an iterator; times are microseconds."""
     # In a large job, a few ranks compare each clock with the reference.
     samples = {(report.clock, report.reference): report.samples for report in reports if report.samples}
     reports = [replace(each, samples=each.samples or samples.get((each.clock, each.reference), [])) for each in reports]
@@ -51,7 +51,7 @@ def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
 
 
 def write(trace: dict[str, Any], path: Path) -> None:
-    """An event a line; compressed if the name ends with .gz. The file is whole or as it was.
+    """Writes a trace atomically, one event per line; compressed if the name ends with .gz.
 
     Raises OSError, also if the trace names its job and the file has more ranks of that job.
     """
@@ -62,12 +62,12 @@ def write(trace: dict[str, Any], path: Path) -> None:
             file.writelines(closed_with_checksum(chain([head[:-1], ', "traceEvents": ['], events, ["\n]"])))
         if job := trace.get("pycoll", {}).get("job"):
             until_replaced.enter_context(folder_lock(draft.parent))
-            if (there := _ranks_in(path, job)) > (own := len(trace["pycoll"]["ranks"])):
-                raise FileExistsError(f"{path} already has {there} ranks of this job, and this rank reached {own}")
+            if (existing := _ranks_in(path, job)) > (own := len(trace["pycoll"]["ranks"])):
+                raise FileExistsError(f"{path} already has {existing} ranks of this job, and this rank reached {own}")
 
 
 def _ranks_in(path: Path, job: str) -> int:
-    """By the file's first line; 0 unless it is a timeline of that job."""
+    """Returns the number of ranks in a timeline file, from its first line; 0 unless it is a timeline of `job`."""
     with suppress(OSError, EOFError, zlib.error, ValueError, LookupError, TypeError):
         with gzip.open(path, "rt") if path.suffix == ".gz" else path.open() as file:
             about = parse_json(file.readline(MOST_BYTES) + "]}")["pycoll"]
@@ -80,7 +80,7 @@ def _begin(report: Report) -> int:
 
 
 def _gaps(group: GroupReport, now: int) -> list[tuple[int, int]]:
-    """From when to when its collectives were dropped."""
+    """Returns the time intervals in which the events of the group's collectives were dropped."""
     events = np.concatenate([group.events, group.under_way])
     events = events[events["kind"] < SEND]
     lacking = np.diff(events["sequence"], prepend=0, append=group.begun + 1) > 1
@@ -89,7 +89,7 @@ def _gaps(group: GroupReport, now: int) -> list[tuple[int, int]]:
 
 
 def _alignment(report: Report, first: Report) -> Alignment:
-    """With the clock that the first rank goes by."""
+    """Returns the alignment of a report's clock with the reference clock of the first rank."""
     reference = first.reference if first.samples else first.clock
     if report.clock == reference:
         return Alignment([0], [0], 0)
@@ -100,7 +100,7 @@ def _alignment(report: Report, first: Report) -> Alignment:
 
 
 class _Arrows:
-    """From where something was sent to where it had come. Only those that have both ends are drawn."""
+    """The flow arrows of a trace, from a send to its arrival. Only those that have both ends are drawn."""
 
     def __init__(self) -> None:
         self.tails: dict[tuple, tuple[int, int, float]] = {}  # rank, row and time
@@ -129,12 +129,12 @@ class _Rank:
         self._rows: dict[str, int] = {}
 
     def about(self) -> dict[str, Any]:
-        report, doubt = self._report, self._shift.uncertainty
+        report, uncertainty = self._report, self._shift.uncertainty
         return {
             "rank": report.rank,
             "host": report.host,
             "clock_offset_us": self._shift.offsets[-1] / 1e3,
-            "clock_uncertainty_us": None if doubt is None else doubt / 1e3,
+            "clock_uncertainty_us": None if uncertainty is None else uncertainty / 1e3,
             "dropped_events": sum(group.dropped for group in report.groups),
             "codec_seconds": codec_time_of(report.sums) / 1e9,
         }
@@ -149,26 +149,30 @@ class _Rank:
         for name, category, row, since, until, *args in report.ranges:
             begin, end = self._times([since, until])
             if begin >= self._begin:
-                whose = "codec" if category == "codec" else "torch"
-                yield self._slice(f"{whose} {row}", category, name, begin, end, dict(*args))
+                source = "codec" if category == "codec" else "torch"
+                yield self._slice(f"{source} {row}", category, name, begin, end, dict(*args))
         for group in report.groups:
             yield from self._operations(group)
-        doubt = self.about()["clock_uncertainty_us"]
-        clock = " (clock not aligned)" if doubt is None else f" (clock ± {doubt:.0f} µs)" if doubt else ""
-        yield self._about("process_name", 0, name=f"rank {report.rank} on {report.host}{clock}")
-        yield self._about("process_sort_index", 0, sort_index=report.rank)
+        uncertainty = self.about()["clock_uncertainty_us"]
+        clock = (
+            " (clock not aligned)" if uncertainty is None else f" (clock ± {uncertainty:.0f} µs)" if uncertainty else ""
+        )
+        yield self._metadata_event("process_name", 0, name=f"rank {report.rank} on {report.host}{clock}")
+        yield self._metadata_event("process_sort_index", 0, sort_index=report.rank)
         for name, row in self._rows.items():
-            yield self._about("thread_name", row, name=name)
+            yield self._metadata_event("thread_name", row, name=name)
 
     def _times(self, moments: Any) -> list[float]:
-        """In eighths of microseconds, whose sums are exact: viewers mind a slice that outlasts its parent."""
+        """Converts clock readings to trace times, in multiples of 1/8 µs. Sums of those are exact, which matters
+        because viewers reject a slice that outlasts its parent."""
         return ((self._shift(np.asarray(moments, np.int64)) - self._origin) // 125 / 8).tolist()
 
     def _row(self, name: str) -> int:
-        """Perfetto takes rows of one number for one thread, whatever their process."""
+        """Returns a row's thread id. It is unique across ranks, since Perfetto merges equal ids of different
+        processes."""
         return self._rows.setdefault(name, 10_000 * (self._report.rank + 1) + len(self._rows))
 
-    def _about(self, what: str, row: int, **args: Any) -> Slice:
+    def _metadata_event(self, what: str, row: int, **args: Any) -> Slice:
         return {"ph": "M", "name": what, "pid": self._report.rank, "tid": row, "ts": 0, "args": args}
 
     def _slice(self, row: str, category: str, name: str, begin: float, end: float, args: dict[str, Any]) -> Slice:
@@ -182,7 +186,7 @@ class _Rank:
         return events[events["started"].argsort(kind="stable")]
 
     def _compute(self) -> Iterator[Slice]:
-        """All the time in which the program is known to have waited for no operation, and to have run no codec."""
+        """Yields slices for the time in which the program is known to have waited for no operation and run no codec."""
         events = np.concatenate([self._events_of(group) for group in self._report.groups])
         events = events[events["blocked"] > 0]
         waits = list(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
@@ -201,19 +205,19 @@ class _Rank:
     def _operations(self, group: GroupReport) -> Iterator[Slice]:
         events = self._events_of(group)
         times = zip(self._times(events["started"]), self._times(events["ended"]), strict=True)
-        free: dict[str, list[float]] = {"communication": [], "messages": []}  # from when each of their rows is
+        free: dict[str, list[float]] = {"communication": [], "messages": []}  # the time from which each row is free
         rows: dict[int, str] = {}  # by a collective's sequence
         for event, (begin, end) in zip(as_dicts(events, group.codecs, group.transport), times, strict=True):
             name = event["operation"]
             kind = "messages" if name in ("send", "recv") else "communication"
-            place = next((i for i, since in enumerate(free[kind]) if since <= begin), len(free[kind]))
-            free[kind][place : place + 1] = [end]
-            which = group.id + (f" ({place + 1})" if place else "")
-            row = f"{kind} {which}"
+            lane = next((i for i, since in enumerate(free[kind]) if since <= begin), len(free[kind]))
+            free[kind][lane : lane + 1] = [end]
+            row_suffix = group.id + (f" ({lane + 1})" if lane else "")
+            row = f"{kind} {row_suffix}"
             if kind == "communication":
                 rows[event["sequence"]] = row
             yield self._slice(row, "communication", name, begin, end, _arguments(event, group))
-            yield from self._phases(event, row, f"codec {which}", begin, end)
+            yield from self._phases(event, row, f"codec {row_suffix}", begin, end)
             self._note_arrows(event, group, self._row(row), begin, end)
         transfers = group.transfers
         for (sequence, *_, peer, incoming), at in zip(transfers.tolist(), self._times(transfers["ended"]), strict=True):
@@ -226,11 +230,13 @@ class _Rank:
     def _phases(self, event: dict[str, Any], row: str, codec_row: str, at: float, end: float) -> Iterator[Slice]:
         for phase in _ORDER if event["outcome"] != "under way" else ():
             begin, at = at, min(at + int(event["phases"][phase] * 8e6) / 8, end)
-            whom = {"meet": event["late"], "wait": event["awaited"]}.get(phase)
+            peer_rank = {"meet": event["late"], "wait": event["awaited"]}.get(phase)
             if at > begin and phase in ("encode", "decode"):
                 yield self._slice(codec_row, "codec", phase, begin, at, {"codec": event["codec"]})
             elif at > begin:
-                yield self._slice(row, "phase", phase if whom is None else f"{phase}: rank {whom}", begin, at, {})
+                yield self._slice(
+                    row, "phase", phase if peer_rank is None else f"{phase}: rank {peer_rank}", begin, at, {}
+                )
 
     def _note_arrows(self, event: dict[str, Any], group: GroupReport, row: int, begin: float, end: float) -> None:
         rank, which = self._report.rank, (group.id, event["sequence"])
@@ -246,12 +252,12 @@ class _Rank:
 
 
 def _arguments(event: dict[str, Any], group: GroupReport) -> dict[str, Any]:
-    given, got = elements(event["operation"], event["count"], len(group.members))
+    inputs, outputs = elements(event["operation"], event["count"], len(group.members))
     peer = {"send": "Dst Rank", "recv": "Src Rank"}.get(event["operation"])
     return {
         "Collective name": event["operation"],
-        "In msg nelems": given,
-        "Out msg nelems": got,
+        "In msg nelems": inputs,
+        "Out msg nelems": outputs,
         "In split size": "[]",
         "Out split size": "[]",
         "Group size": len(group.members),

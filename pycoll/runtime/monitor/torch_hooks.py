@@ -1,4 +1,4 @@
-"""What is learned from torch, if the program uses it: when steps end, and what its profiler has seen."""
+"""Hooks into torch, if the program uses it, to learn when steps end and what its profiler has recorded."""
 
 import os
 import sys
@@ -11,7 +11,7 @@ from ...base.threads import once
 from . import clock
 from .journal import journal
 
-_OTHERS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
+_MAX_OTHER_STEPS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
 _MOST_RANGES = 1_000_000  # after which no further profile is joined
 _counting = threading.local()
 os.register_at_fork(after_in_child=lambda: vars(_counting).clear())  # A child counts its own optimizer's steps.
@@ -20,7 +20,7 @@ uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def install() -> None:
-    """May be called again and again. Does not import torch."""
+    """Installs the hooks if the program has imported torch, without importing it. Idempotent."""
     if "torch.optim.optimizer" in sys.modules:
         _count_steps()
         if journal().keeps_history:
@@ -28,13 +28,13 @@ def install() -> None:
 
 
 def note_step(optimizer: object, *_: Any) -> None:
-    """Of several optimizers the first one counts, for as long as it exists."""
+    """Counts an optimizer's step as the rank's. Among several optimizers the first one counts, while it is in use."""
     if getattr(sys.modules["torch"].compiler, "is_compiling", bool)():
         return
     if journal().marks_steps or optimizer in uncounted:
         return
     counted = _counting.optimizer() if hasattr(_counting, "optimizer") else None
-    if counted is not None and counted is not optimizer and _counting.others < _OTHERS:
+    if counted is not None and counted is not optimizer and _counting.others < _MAX_OTHER_STEPS:
         _counting.others += 1
         return
     _counting.optimizer, _counting.others = weakref.ref(optimizer), 0
@@ -59,8 +59,8 @@ def _add_ranges(profile: Any) -> None:
 
 
 def ranges_of(profile: Any) -> list[Any] | None:
-    """[name, category, row, begin, end] of all that a profile has, by clock.now(); None unless it is one that has
-    ended."""
+    """Returns a profile's events as [name, category, row, begin, end], in times of clock.now(); None unless it is a
+    profile that has ended."""
     results = getattr(getattr(profile, "profiler", profile), "kineto_results", None)
     if results is None:
         return None
@@ -68,7 +68,7 @@ def ranges_of(profile: Any) -> list[Any] | None:
     ranges = []
     for event in results.events():
         if event.is_async() or event.name().startswith("pycoll:") or not hasattr(event, "start_ns"):
-            continue  # they nest in no row; the core has them; an old torch
+            continue  # Asynchronous events nest in no row, the core has pycoll's, and an old torch lacks the times.
         if event.device_type().name == "CPU":
             category = "user_annotation" if event.is_user_annotation() else "cpu_op"
             row = f"thread {event.start_thread_id()}"

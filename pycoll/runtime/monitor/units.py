@@ -1,8 +1,8 @@
-"""Numbers as sentences and tables have them."""
+"""Formats durations and sizes for messages and tables."""
 
 
 def duration(nanoseconds: float) -> str:
-    """ "1.52 s", "31.4 ms", "12 µs"."""
+    """Formats a duration, such as "1.52 s", "31.4 ms" or "12 µs"."""
     for unit, scale in (("s", 1e9), ("ms", 1e6), ("µs", 1e3)):
         if nanoseconds >= scale:
             return f"{_rounded(nanoseconds / scale)} {unit}"
@@ -10,7 +10,7 @@ def duration(nanoseconds: float) -> str:
 
 
 def size(nbytes: float) -> str:
-    """ "1.52 GB"."""
+    """Formats a size, such as "1.52 GB"."""
     for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if nbytes >= scale:
             return f"{_rounded(nbytes / scale)} {unit}"

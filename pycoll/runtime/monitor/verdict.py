@@ -1,4 +1,4 @@
-"""Who is late or wrong, and in what."""
+"""The verdict of a diagnosis: which ranks are late or wrong, and in which operation."""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -10,9 +10,12 @@ Views = dict[int, tuple[Report, GroupReport]]
 
 
 class Verdict(NamedTuple):
-    """kind: "mismatch", "failure", "silence", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the
-    culprits. operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: all of it, with the
-    evidence."""
+    """The result of a diagnosis.
+
+    kind: "mismatch", "failure", "silence", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the
+    culprits. operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: the whole verdict, with
+    the evidence.
+    """
 
     kind: str
     ranks: list[int]

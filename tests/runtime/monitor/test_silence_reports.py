@@ -91,12 +91,12 @@ def test_the_side_of_a_cut_that_is_blamed(answering, culprits):
 def test_the_warning_does_not_wait_for_the_flight_recorder(lines):
     def body(comm):
         own, busy = comm._observer, threading.Event()
-        own._has_news = lambda: busy.set() or threading.Event().wait(2 * DEADLINE)
-        own._ringer.send(b"f")
+        own._has_new_failure = lambda: busy.set() or threading.Event().wait(2 * DEADLINE)
+        own._alarm_writer.send(b"f")
         assert busy.wait(DEADLINE)
-        del own._has_news
+        del own._has_new_failure
         observer.latest_silences = lambda: [silence(2)]
-        own._ringer.send(b"q")
+        own._alarm_writer.send(b"q")
         assert "rank 2 on host node0 has been silent" in until(lines)[0]
 
     run_group(1, body)
