@@ -20,18 +20,19 @@ from .certificates import DER, now
 from .chains import ders_of
 from .credentials import Credentials
 
-_APPENDING, _PRESENT = 0, 1  # bytes of the file that are locked: by one writer at a time, and by all that live
-_AT_ONCE = 20  # batches a second; further events wait for flush()
-_BATCH = 1000  # events that are written without waiting for it
+# Bytes of the file that serve as locks: one held exclusively while appending, one shared by all live writers.
+_APPENDING, _PRESENT = 0, 1
+_MAX_BATCH_RATE = 20  # batches per second; further events wait for flush()
+_BATCH = 1000  # pending events that are written without waiting for flush()
 _MOST_PENDING = 10_000  # events, while the file cannot be written
-_LOCK_SECONDS, _LAST_SECONDS = 0.05, 2.0  # for another writer to finish: usually, and at the end
+_LOCK_SECONDS, _CLOSE_LOCK_SECONDS = 0.05, 2.0  # to wait for another writer: normally, and at open and close
 _LONGEST_LINE = 1 << 16
-_NAMED_REFUSALS = 20  # for each reason, until none has come for _CALM
-_CALM = 3600.0  # seconds; also the most between two counts of refusals
+_NAMED_REFUSALS = 20  # logged individually for each reason, until none has come for _QUIET_SECONDS
+_QUIET_SECONDS = 3600.0  # also the longest interval between two counts of refusals
 
 
-class _End(NamedTuple):
-    """Of a chain: its lines, the hash of the last one, and the bytes of the file up to there."""
+class _ChainEnd(NamedTuple):
+    """The end of a hash chain: the number of lines, the hash of the last one, and the file's size up to there."""
 
     n: int
     hash: bytes
@@ -40,7 +41,7 @@ class _End(NamedTuple):
 
 @dataclass
 class _Flood:
-    """The refusals for one reason. Those that are not named are counted, after pauses that double."""
+    """The refusals for one reason. Those that are not logged individually are counted, at intervals that double."""
 
     last: float
     named: int = 0
@@ -50,20 +51,20 @@ class _Flood:
 
 
 def owner_of(path: Path) -> str:
-    """As the last writer of a log was given it; "" for a new log."""
+    """Returns the owner that a log's last writer has recorded; "" for a new log."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         return json.loads(form.head_of(path).read_bytes())["owner"] if path.stat().st_size else ""
     return ""
 
 
 class AuditLog:
-    """Any thread may use it. Raises OSError if the file cannot be opened; later errors only warn.
+    """A thread-safe writer of an audit log. Raises OSError if the file cannot be opened; later errors only warn.
 
     owner: its authority's fingerprint, or DRAWN.
     """
 
     def __init__(self, path: Path, credentials: Credentials, owner: str = form.DRAWN) -> None:
-        #: That sign from now on.
+        #: The credentials that sign from now on.
         self.credentials = credentials
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.exists() and not path.is_file():
@@ -74,26 +75,27 @@ class AuditLog:
         self._lock = threading.RLock()
         self._pending: list[dict[str, Any]] = []
         self._lost = 0  # events for which there was no room
-        self._batches: deque[float] = deque([-1.0], _AT_ONCE)  # when the latest were written
+        self._batches: deque[float] = deque([-1.0], _MAX_BATCH_RATE)  # when the latest were written
         self._floods: dict[str, _Flood] = {}
-        self._own_end: _End | None = None
-        self._shown: Any = None  # the certificate that the file has already
+        self._own_end: _ChainEnd | None = None
+        self._logged_certificate: Any = None  # the certificate that the file has already
         self._has_warned = False
         with suppress(BlockingIOError):  # A writer that is stopped while it closes has the byte to itself.
-            self._take(_PRESENT, fcntl.LOCK_SH, _LAST_SECONDS)
+            self._lock_byte(_PRESENT, fcntl.LOCK_SH, _CLOSE_LOCK_SECONDS)
 
     def record(self, event: str, **facts: Any) -> None:
         with self._lock:
             self._add(event, facts)
-            is_calm = len(self._batches) < _AT_ONCE or time.monotonic() > self._batches[0] + 1
-            if is_calm or len(self._pending) % _BATCH == 0:
+            is_below_rate = len(self._batches) < _MAX_BATCH_RATE or time.monotonic() > self._batches[0] + 1
+            if is_below_rate or len(self._pending) % _BATCH == 0:
                 self._write()
 
     def record_refusal(self, reason: str, **facts: Any) -> None:
-        """reason: one of a few words, so that a flood of one kind hides no other."""
+        """Logs a refusal, or only counts it during a flood. reason: one of a few words, so that a flood of one kind
+        hides no other."""
         with self._lock:
             moment, flood = time.monotonic(), self._floods.get(reason)
-            if flood is None or (moment > flood.last + _CALM and not flood.counted):
+            if flood is None or (moment > flood.last + _QUIET_SECONDS and not flood.counted):
                 flood = self._floods[reason] = _Flood(moment)
             flood.last = moment
             if flood.named < _NAMED_REFUSALS:
@@ -103,14 +105,14 @@ class AuditLog:
                 flood.counted += 1
 
     def flush(self) -> None:
-        """To be called a few times a second."""
+        """Writes pending events and counts of refusals. Call it a few times a second."""
         with self._lock:
             self._count_refusals(time.monotonic())
             if self._pending:
                 self._write()
 
     def close(self) -> None:
-        """The last writer to close marks its checkpoint as final. In a fork it does nothing."""
+        """Closes the log. The last writer marks its checkpoint as final. In a forked child this does nothing."""
         if os.getpid() != self._pid:
             return
         with self._lock:
@@ -130,11 +132,11 @@ class AuditLog:
         for reason, flood in self._floods.items():
             if flood.counted and moment >= flood.due:
                 self._add("refusals", {"reason": reason, "count": flood.counted})
-                flood.counted, flood.pause = 0, min(2 * flood.pause, _CALM)
+                flood.counted, flood.pause = 0, min(2 * flood.pause, _QUIET_SECONDS)
                 flood.due = moment + flood.pause
 
-    def _take(self, byte: int, kind: int, seconds: float) -> None:
-        """Raises BlockingIOError if another process keeps the lock for so long."""
+    def _lock_byte(self, byte: int, kind: int, seconds: float) -> None:
+        """Locks one byte of the file. Raises BlockingIOError if another process holds the lock for `seconds`."""
         until = time.monotonic() + seconds
         while True:
             try:
@@ -145,14 +147,15 @@ class AuditLog:
                 time.sleep(0.001)
 
     def _write(self, *, closing: bool = False) -> None:
-        """What cannot be written stays pending. When closing, the file stays locked until it is closed."""
+        """Writes the pending events; those that cannot be written stay pending. When closing, the file stays locked
+        until it is closed."""
         if self._fd < 0:
             return
         self._batches.append(time.monotonic())
         try:
-            self._take(_APPENDING, fcntl.LOCK_EX, _LAST_SECONDS if closing else _LOCK_SECONDS)
+            self._lock_byte(_APPENDING, fcntl.LOCK_EX, _CLOSE_LOCK_SECONDS if closing else _LOCK_SECONDS)
             try:
-                self._append(closing and self._is_alone())
+                self._append(closing and self._is_last_writer())
             finally:
                 if not closing:
                     fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _APPENDING)
@@ -161,15 +164,15 @@ class AuditLog:
                 self._has_warned = True
                 log.warning("audit: %s cannot be written: %s", self._path, error.strerror)
 
-    def _is_alone(self) -> bool:
+    def _is_last_writer(self) -> bool:
         with suppress(BlockingIOError):
-            self._take(_PRESENT, fcntl.LOCK_EX, 0)
+            self._lock_byte(_PRESENT, fcntl.LOCK_EX, 0)
             return True
         return False
 
     def _append(self, is_final: bool) -> None:
         size, credentials = os.fstat(self._fd).st_size, self.credentials
-        n, previous, _ = self._end(size)
+        n, previous, _ = self._chain_end(size)
         lines = [] if not size or os.pread(self._fd, 1, size - 1) == b"\n" else [b"\n"]
         for fields in [*self._pending, self._checkpoint(is_final)]:
             body = form.body_of({"n": (n := n + 1)} | fields | {"writer": self._writer})
@@ -181,8 +184,8 @@ class AuditLog:
         if os.write(self._fd, data) < len(data):
             os.ftruncate(self._fd, size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        self._pending, self._lost, self._shown = [], 0, credentials.certificate
-        self._own_end = _End(n, previous, size + len(data))
+        self._pending, self._lost, self._logged_certificate = [], 0, credentials.certificate
+        self._own_end = _ChainEnd(n, previous, size + len(data))
         head = {"n": n, "last": previous.decode(), "size": size + len(data), "signer": self._signer()}
         head["owner"] = self._owner
         with replacing(form.head_of(self._path)) as draft:
@@ -194,29 +197,30 @@ class AuditLog:
     def _checkpoint(self, is_final: bool) -> dict[str, Any]:
         fields = {"time": now().isoformat(timespec="milliseconds"), "event": "checkpoint", "version": form.VERSION}
         fields |= {"events": len(self._pending), "lost": self._lost, "final": is_final, "signer": self._signer()}
-        if self._shown != self.credentials.certificate:
+        if self._logged_certificate != self.credentials.certificate:
             for name in ("certificate", "authority"):
                 fields[name] = form.text_of(getattr(self.credentials, name).public_bytes(DER))
             if intermediates := self.credentials.chain[1:]:
                 fields["intermediates"] = list(map(form.text_of, ders_of(intermediates)))
         return fields
 
-    def _end(self, size: int) -> _End:
-        """Where the chain goes on. If a line that the file has had is gone, behind that, so that the gap shows."""
+    def _chain_end(self, size: int) -> _ChainEnd:
+        """Returns the point at which the chain continues. If a line is missing that the file once had, the chain
+        continues after that line, so that the gap shows."""
         head = None
         with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
             fields = json.loads(form.head_of(self._path).read_bytes())
-            head = _End(int(fields["n"]), fields["last"].encode(), int(fields["size"])) if size else None
+            head = _ChainEnd(int(fields["n"]), fields["last"].encode(), int(fields["size"])) if size else None
         known = [end for end in (self._own_end, head) if end]
         for end in known:
             tail = form.HASH_FIELD + end.hash + form.LINE_END
             if os.pread(self._fd, len(tail), max(end.size - len(tail), 0)) != tail:
                 return end
-        if (latest := max(known, default=_End(0, form.FIRST_HASH, 0))).size == size:
+        if (latest := max(known, default=_ChainEnd(0, form.FIRST_HASH, 0))).size == size:
             return latest
         with suppress(
             ValueError, LookupError, TypeError, AttributeError
         ):  # A writer has ended before it wrote the head.
             fields = json.loads(os.pread(self._fd, _LONGEST_LINE, max(size - _LONGEST_LINE, 0)).splitlines()[-1])
-            return _End(int(fields["n"]), fields["hash"].encode(), size)
+            return _ChainEnd(int(fields["n"]), fields["hash"].encode(), size)
         return latest

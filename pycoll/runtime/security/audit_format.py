@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 VERSION = 1
 SIGNING_ROLES = ("member", "admin")
 DRAWN = "drawn"  # the owner of a log whose jobs each had a key of their own
-FIRST_HASH = b"0" * 64  # that the first line follows
+FIRST_HASH = b"0" * 64  # the previous hash of the first line
 HASH_FIELD, LINE_END, SIGNATURE_FIELD = b',"hash":"', b'"}\n', b',"signature":"'
 TAIL_BYTES = len(HASH_FIELD) + len(FIRST_HASH) + len(LINE_END)
 #: What a signature covers begins with one of these, so that no line of a log can serve as its head.
@@ -25,7 +25,7 @@ def head_of(log: Path) -> Path:
 
 
 def body_of(fields: dict[str, Any]) -> bytes:
-    """A JSON object in ASCII, without its closing brace."""
+    """Returns the fields as a JSON object in ASCII, without its closing brace."""
     return json.dumps(fields, separators=(",", ":"), default=str).encode()[:-1]
 
 
@@ -38,7 +38,7 @@ def text_of(data: bytes) -> str:
 
 
 def signed(key: Any, context: bytes, body: bytes) -> bytes:
-    """The body with its signature as a further field."""
+    """Returns the body with its signature as an additional field."""
     return body + SIGNATURE_FIELD + base64.b64encode(key.sign(context + body, *_scheme_of(key))) + b'"'
 
 

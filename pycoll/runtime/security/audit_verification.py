@@ -1,4 +1,4 @@
-"""Finds out whether an audit log is as its writers have left it, and if not, where it differs."""
+"""Verifies that an audit log is as its writers left it, and locates the first difference."""
 
 import base64
 import json
@@ -23,7 +23,7 @@ _MALFORMED = (ValueError, LookupError, TypeError, RecursionError, x509.InvalidVe
 
 
 class Altered(Error):
-    """line: the first one that cannot be trusted, from 1."""
+    """An audit log has been altered. line: the first one that cannot be trusted, counted from 1."""
 
     def __init__(self, line: int, sentence: str) -> None:
         super().__init__(sentence)
@@ -32,8 +32,11 @@ class Altered(Error):
 
 @dataclass
 class Summary:
-    """lost: events that writers had no room for. is_closed: its last writer has ended well. parties: that have signed.
-    authorities: the fingerprints of theirs."""
+    """The result of verifying a log.
+
+    lost: events that writers had no room for. is_closed: its last writer has ended cleanly. parties: those that have
+    signed. authorities: the fingerprints of their CAs.
+    """
 
     lines: int = 0
     events: int = 0
@@ -45,8 +48,10 @@ class Summary:
 
 
 def verify(path: Path, *authorities: Any, head: Path | None = None) -> Summary:
-    """authorities: the CAs that signers must be from; by default the one that the log names for each.
-    head: by default the file beside the log, if there is one.
+    """Verifies an audit log's hash chain and signatures, and returns a summary.
+
+    authorities: the CAs that signers must be from; by default the one that the log names for each. head: the head file;
+    by default the one beside the log, if it exists.
 
     Raises Altered; InvalidArgument for the log of a later release; OSError.
     """
@@ -73,28 +78,30 @@ class _Reader:
         summary.lines += 1
         digest = form.hash_of(summary.hash, body)
         if line[-form.TAIL_BYTES :] != form.HASH_FIELD + digest + form.LINE_END:
-            raise self._break_at(line)
+            raise self._broken_chain_error(line)
         if _CHECKPOINT.match(body):
             try:
                 self._take_checkpoint(json.loads(line), body)
             except Error:
                 raise
             except _MALFORMED:
-                raise self._forged("its checkpoint is malformed") from None
+                raise self._forgery_error("its checkpoint is malformed") from None
         summary.hash = digest
         if summary.lines == self._head_line:
             self._head_hash = digest
 
-    def _break_at(self, line: bytes) -> Altered:
+    def _broken_chain_error(self, line: bytes) -> Altered:
         n = self._summary.lines
-        said = int(found[1]) if (found := _NUMBER.match(line)) else n
+        claimed = int(found[1]) if (found := _NUMBER.match(line)) else n
         if not line.endswith(b"\n"):
             return Altered(n, f"line {n} is truncated")
-        if said != n:
-            return Altered(n, f"line {n} has the number {said}: it was changed, or lines were removed, added or moved")
+        if claimed != n:
+            return Altered(
+                n, f"line {n} has the number {claimed}: it was changed, or lines were removed, added or moved"
+            )
         return Altered(n, f"line {n} was changed or inserted: its hash does not follow from it and the line before")
 
-    def _forged(self, why: str) -> Altered:
+    def _forgery_error(self, why: str) -> Altered:
         first, last = self._signed + 1, self._summary.lines
         return Altered(first, f"one of lines {first} to {last} was changed, inserted or removed: {why}")
 
@@ -104,9 +111,9 @@ class _Reader:
         if "certificate" in fields:
             self._keys[fields["signer"]] = self._key_in(fields)
         if not form.is_signed(self._keys[fields["signer"]], form.CHECKPOINT + summary.hash, body):
-            raise self._forged("the signature of their checkpoint is wrong")
+            raise self._forgery_error("the signature of their checkpoint is wrong")
         if fields["events"] != (events := summary.lines - self._signed - 1):
-            raise self._forged(f"their checkpoint is for {fields['events']} events, and there are {events}")
+            raise self._forgery_error(f"their checkpoint is for {fields['events']} events, and there are {events}")
         summary.events, summary.lost = summary.events + events, summary.lost + fields["lost"]
         summary.is_closed, self._signed = fields["final"], summary.lines
 
@@ -115,9 +122,11 @@ class _Reader:
         named, certificate, *intermediates = (x509.load_der_x509_certificate(base64.b64decode(text)) for text in texts)
         trusted, identity = self._authorities or [named], identity_of(certificate)
         if not (authority := anchor_of([certificate, *intermediates, named], trusted)):
-            raise self._forged(f"their signer was not certified by the CA {fingerprint(trusted[0].public_key())}")
+            raise self._forgery_error(
+                f"their signer was not certified by the CA {fingerprint(trusted[0].public_key())}"
+            )
         if identity.role not in form.SIGNING_ROLES:
-            raise self._forged(f"their signer is {identity}, wanted a member or an admin")
+            raise self._forgery_error(f"their signer is {identity}, wanted a member or an admin")
         self._summary.parties.add(identity.party)
         self._summary.authorities.add(fingerprint(authority.public_key()))
         return certificate.public_key()

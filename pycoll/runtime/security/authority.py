@@ -22,7 +22,7 @@ from .revocations import is_removal
 #: In every certificate in place of a host's name, for clients that insist on one.
 SERVER_NAME = "pycoll"
 _SALT = b"pycoll authority"
-_EVER = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+_UNLIMITED_VALIDITY = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
 _SKEW = timedelta(days=1)  # by which another machine's clock may be behind
 _SECOND = timedelta(seconds=1)
 _USAGES = (
@@ -42,7 +42,7 @@ def signing_request(key: Any, party: str) -> Any:
 
 @dataclass(frozen=True)
 class Authority:
-    """In its methods, `days` of None make a certificate that is valid whatever a clock says.
+    """A CA's key and certificate. In its methods, `days` of None make a certificate that never expires.
 
     parents: the certificates that lead from it to a root.
     """
@@ -57,7 +57,7 @@ class Authority:
 
     @staticmethod
     def of_secret(secret: str) -> Authority:
-        """All who have the secret get the same key.
+        """Derives a CA from a secret, so that all who have the secret get the same key.
 
         Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
         the secret must be random. A generated one has 128 random bits, and needs no slow hash.
@@ -95,7 +95,8 @@ class Authority:
         return self._sign(builder)
 
     def revoke(self, serials: Iterable[int], *former: Any) -> Any:
-        """A list of these and of those in the former lists, which it replaces. former: the latest first.
+        """Returns a revocation list of `serials` and of the entries in the `former` lists, which it replaces. former:
+        the latest first.
 
         It is valid as long as the authority, so that a job does not end because nobody has renewed it.
         """
@@ -123,7 +124,8 @@ class Authority:
 
 
 def number_of(revocations: Any) -> int:
-    """A list without a number has its time instead, as in the audit logs and the lists of earlier releases."""
+    """Returns a list's CRL number, or its timestamp if it has none, as in the audit logs and lists of earlier
+    releases."""
     number = extension(revocations, x509.CRLNumber)
     return number.crl_number if number else int(revocations.last_update_utc.timestamp())
 
@@ -135,7 +137,7 @@ def _copied(entry: Any) -> Any:
 
 
 def _ca_certificate(key: Any, signer: Any, days: float | None, path_length: int) -> Any:
-    # With a name of its own, a certificate of another authority is told from a damaged one.
+    # Each CA has its own name, so that another CA's certificate can be told from a damaged one.
     subject, issuer = (
         x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"pycoll {fingerprint(each.public_key())}")])
         for each in (key, signer)
@@ -148,7 +150,7 @@ def _ca_certificate(key: Any, signer: Any, days: float | None, path_length: int)
 
 
 def _builder(subject: Any, issuer: Any, public_key: Any, days: float | None) -> Any:
-    begin, end = _EVER if days is None else (now() - _SKEW, now() + timedelta(days))
+    begin, end = _UNLIMITED_VALIDITY if days is None else (now() - _SKEW, now() + timedelta(days))
     return x509.CertificateBuilder(issuer, subject, public_key, x509.random_serial_number(), begin, end)
 
 

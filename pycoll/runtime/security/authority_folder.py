@@ -16,7 +16,8 @@ _KEY, _ISSUED = "ca-key.pem", "issued"
 
 
 class AuthorityFolder:
-    """lists: those of its crl.pem that count. Methods raise InvalidArgument and OSError."""
+    """A CA in a folder. lists: the revocation lists of its crl.pem that are in effect. Methods raise InvalidArgument
+    and OSError."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -51,20 +52,20 @@ class AuthorityFolder:
         return AuthorityFolder(folder)
 
     def issued_to(self, party: str, *, revoked: bool = False) -> list[Any]:
-        """Its certificates that are not revoked, or those that are; the latest last."""
+        """Returns a party's certificates that are not revoked, or with `revoked` those that are; oldest first."""
         paths = sorted((self.folder / _ISSUED).glob("*.pem"), key=lambda path: path.stat().st_mtime_ns)
-        every = [certificates.read_certificate("keys", path) for path in paths]
-        for path, each in zip(paths, every, strict=True):
+        issued = [certificates.read_certificate("keys", path) for path in paths]
+        for path, each in zip(paths, issued, strict=True):
             check_signatures("keys", path, [each], self.authority.chain)
-        identities = (identity for identity in map(identity_of, every) if identity.party == party)
+        identities = (identity for identity in map(identity_of, issued) if identity.party == party)
         return [identity.certificate for identity in identities if self._revocations.names(identity) == revoked]
 
     def keys_of(self, party: str, *, revoked: bool = False) -> set[str]:
-        """The fingerprints of the keys in issued_to()."""
+        """Returns the fingerprints of the keys in issued_to()."""
         return {fingerprint(each.public_key()) for each in self.issued_to(party, revoked=revoked)}
 
     def keep(self, certificate: Any) -> None:
-        """So that it can be revoked by its party's name."""
+        """Stores an issued certificate, so that it can be revoked by its party's name."""
         write_public(self.folder / _ISSUED / f"{certificate.serial_number:x}.pem", certificate)
 
     def revoke(self, revoked: Iterable[Any]) -> None:

@@ -27,7 +27,7 @@ _MALFORMED = ValueError, TypeError, KeyError, UnsupportedAlgorithm, x509.Invalid
 
 
 class Identity(NamedTuple):
-    """party: the certificate's common name. role: its organizational unit."""
+    """The identity that a certificate gives. party: its common name. role: its organizational unit."""
 
     party: str
     role: str
@@ -46,13 +46,13 @@ def check_party(operation: str, name: str) -> str:
 
 @functools.lru_cache(4096)
 def identity_in(encoded: bytes) -> Identity:
-    """Raises ValueError for what is no certificate."""
+    """Returns the identity in a DER certificate. Raises ValueError if it is not one."""
     return identity_of(x509.load_der_x509_certificate(encoded))
 
 
 @functools.lru_cache(4096)
 def subject_in(encoded: bytes) -> bytes:
-    """In DER. Raises ValueError for what is no certificate."""
+    """Returns the subject of a DER certificate, in DER. Raises ValueError if it is not a certificate."""
     try:
         return x509.load_der_x509_certificate(encoded).subject.public_bytes()
     except x509.InvalidVersion as error:
@@ -65,7 +65,7 @@ def identity_of(certificate: Any) -> Identity:
 
 
 def attribute(named: Any, oid: Any) -> str:
-    """Of the subject of a certificate or a request; "" unless it has exactly one."""
+    """Returns an attribute of the subject of a certificate or a request; "" unless it has exactly one."""
     found = named.subject.get_attributes_for_oid(oid)
     return str(found[0].value)[:64] if len(found) == 1 else ""
 
@@ -77,7 +77,7 @@ def fingerprint(public_key: Any) -> str:
 
 
 def extension(signed: Any, kind: type) -> Any:
-    """Its value in a certificate, a revocation list or an entry of one; or None."""
+    """Returns the value of an extension of a certificate, a revocation list or one of its entries; or None."""
     try:
         return signed.extensions.get_extension_for_class(kind).value
     except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, *_MALFORMED):
@@ -102,7 +102,8 @@ def has_pss_key(certificate: Any) -> bool:
 
 
 def key_for(certificate: Any, key: Any) -> bytes:
-    """In DER. `cryptography` writes an RSA-PSS key as plain RSA, which OpenSSL does not pair with its certificate."""
+    """Returns a certificate's private key in DER, with the certificate's algorithm. `cryptography` writes an RSA-PSS
+    key as plain RSA, which OpenSSL does not pair with its certificate."""
     if not has_pss_key(certificate):
         return key_bytes(key, DER)
     version, _, numbers = der.children(key_bytes(key, DER))
@@ -115,17 +116,17 @@ def key_for(certificate: Any, key: Any) -> bytes:
 
 
 def read_certificates(operation: str, path: Path) -> list[Any]:
-    return _read(operation, path, "CERTIFICATE", _certificate, "a certificate")
+    return _read(operation, path, "CERTIFICATE", _parse_certificate, "a certificate")
 
 
 def read_certificate(operation: str, path: Path) -> Any:
-    """The lowest of a chain, in whatever order that is."""
+    """Returns the leaf certificate of a chain file, in whatever order the file has them."""
     chain = read_certificates(operation, path)
     return next((each for each in chain if all(other.issuer != each.subject for other in chain)), chain[0])
 
 
 def read_key_pair(operation: str, path: Path, key_file: Path) -> tuple[Any, Any, list[Any]]:
-    """The key's certificate, the key, and the other certificates in the file."""
+    """Returns the key's certificate, the key, and the other certificates in the file."""
     chain, key = read_certificates(operation, path), read_key(operation, key_file)
     for own in chain:
         if fingerprint(own.public_key()) == fingerprint(key.public_key()):
@@ -138,11 +139,11 @@ def read_request(operation: str, path: Path) -> Any:
 
 
 def read_revocations(operation: str, path: Path) -> list[Any]:
-    return _read(operation, path, "CRL", _revocations, "a revocation list")
+    return _read(operation, path, "CRL", _parse_revocations, "a revocation list")
 
 
 def read_key(operation: str, path: Path) -> Any:
-    """It never prompts for a passphrase, since ranks and services have no terminal."""
+    """Reads a private key. It never prompts for a passphrase, since ranks and services have no terminal."""
 
     def parse(pem: bytes) -> Any:
         with suppress(TypeError):  # The key is encrypted.
@@ -157,22 +158,24 @@ def read_key(operation: str, path: Path) -> Any:
     return _read(operation, path, "PRIVATE KEY", parse, "a private key")[0]
 
 
-def _certificate(pem: bytes) -> Any:
-    """`cryptography` parses keys, names and dates when they are first used, where an error could not name the file."""
+def _parse_certificate(pem: bytes) -> Any:
+    """Parses a certificate completely. `cryptography` parses keys, names and dates only when they are first used, where
+    an error could not name the file."""
     certificate = x509.load_pem_x509_certificate(pem)
     _ = certificate.subject, certificate.issuer, certificate.not_valid_before_utc, certificate.not_valid_after_utc
     certificate.public_key()
     return certificate
 
 
-def _revocations(pem: bytes) -> Any:
+def _parse_revocations(pem: bytes) -> Any:
     revocations = x509.load_pem_x509_crl(pem)
     _ = revocations.issuer, revocations.last_update_utc, revocations.next_update_utc
     return revocations
 
 
 def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T], wanted: str) -> list[T]:
-    """Every PEM block whose label ends so. A damaged one is an error, since it may be the one that revokes."""
+    """Parses every PEM block whose label ends with `label`. A damaged one is an error, since it may be one that
+    revokes."""
     text, found = read_text(operation, path), []
     # An end without a beginning matches too, and fails to parse.
     begin, end = (f"-----{word} [A-Z0-9 ]*{label}-----" for word in ("BEGIN", "END"))
@@ -190,13 +193,13 @@ def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T]
 
 
 def write_public(path: Path, *public: Any) -> None:
-    """A running job may read the file at any moment, so it is replaced as a whole."""
+    """Writes certificates or lists in PEM. The file is replaced atomically, since a running job may be reading it."""
     with replacing(path) as draft:
         draft.write_bytes(b"".join(each.public_bytes(PEM) for each in public))
 
 
 def write_key(path: Path, key: Any) -> None:
-    """Only its user can read the file. Raises FileExistsError, since a key that is overwritten is lost."""
+    """Writes a private key that only its owner can read. Raises FileExistsError, since an overwritten key is lost."""
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(key_bytes(key, PEM, os.fsencode(trimmed(os.environ.get("PYCOLL_KEY_PASSPHRASE", "")))))

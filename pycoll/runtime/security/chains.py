@@ -19,7 +19,8 @@ def ders_of(objects: Iterable[Any]) -> list[bytes]:
 
 
 def issuers_of(certificate: Any, candidates: Sequence[Any]) -> list[Any]:
-    """The candidates that may be part of its chain, nearest first. It goes by names, and verifies nothing."""
+    """Returns the candidates that may be in a certificate's chain, nearest first. It compares names, and verifies
+    nothing."""
     found = [certificate]
     for below in found:
         found += [each for each in dict.fromkeys(candidates) if each.subject == below.issuer and each not in found[1:]]
@@ -29,7 +30,8 @@ def issuers_of(certificate: Any, candidates: Sequence[Any]) -> list[Any]:
 def chain_error(
     chain: Sequence[Any], authorities: Sequence[Any], revocations: Sequence[Any] = (), purpose: Purpose = ""
 ) -> str:
-    """Why OpenSSL refuses the chain's first certificate, as the end of a sentence about it; "" if it does not."""
+    """Returns why OpenSSL refuses the chain's first certificate, as the end of a sentence about it; "" if it accepts
+    it."""
     openssl_version()
     code, text = _core.verify_chain(ders_of(chain), ders_of(authorities), ders_of(revocations), purpose)
     if not code:
@@ -52,7 +54,7 @@ def chain_error(
 
 
 def anchor_of(chain: Sequence[Any], authorities: Sequence[Any]) -> Any:
-    """The topmost of the authorities that has certified the chain, at any time; None if none has."""
+    """Returns the topmost of the authorities that has certified the chain, ignoring dates; None if none has."""
     issuers = issuers_of(chain[0], [*chain[1:], *authorities])
     trusted = (each for each in reversed(issuers) if each in authorities)
     return next((each for each in trusted if not chain_error([chain[0], *issuers], [each])), None)

@@ -1,4 +1,4 @@
-"""What a process proves itself with, and whom it believes."""
+"""A process's certificate and key, and the CAs that it trusts."""
 
 import os
 from collections.abc import Sequence
@@ -25,7 +25,10 @@ HOLDER = "holder of the secret"
 
 @dataclass(frozen=True)
 class Credentials:
-    """authorities: the trust anchors. intermediates: CAs that only complete the chain. lists: of revocations."""
+    """A certificate and its key, with the CAs and revocation lists for verifying peers.
+
+    authorities: the trust anchors. intermediates: CAs that only complete the chain. lists: the revocation lists.
+    """
 
     certificate: Any
     key: Any = field(repr=False)
@@ -35,13 +38,13 @@ class Credentials:
 
     @staticmethod
     def issued_by(authority: Authority, role: str) -> Credentials:
-        """With a new key, for a holder of the authority's secret."""
+        """Returns credentials with a new key, for a holder of the authority's secret."""
         key = new_key()
         return Credentials(authority.issue(key.public_key(), HOLDER, role, None), key, authority.chain)
 
     @staticmethod
     def read(operation: str, folder: Path) -> Credentials:
-        """Raises InvalidArgument."""
+        """Reads the credentials in an identity's folder. Raises InvalidArgument."""
         certificate, key, intermediates = certificates.read_key_pair(operation, folder / CERTIFICATE, folder / KEY)
         authorities = certificates.read_certificates(operation, folder / AUTHORITY)
         known = [*intermediates, *authorities]
@@ -71,7 +74,8 @@ class Credentials:
         return [[each.hex() for each in part] for part in (chain, trusted, lists, [key])]
 
     def der(self) -> tuple[list[bytes], list[bytes], list[bytes], bytes]:
-        """For _core.TlsContext. Revoked anchors are left out, since OpenSSL looks no further than an anchor."""
+        """Returns the chain, anchors, lists and key in DER, for _core.TlsContext. Revoked anchors are left out, since
+        OpenSSL looks no further than an anchor."""
         trusted = (each for each in self.authorities if not self.revocations.covers(identity_of(each)))
         key = certificates.key_for(self.certificate, self.key)
         return ders_of(self.chain), ders_of(trusted), ders_of(self.revocations.lists), key
@@ -83,7 +87,8 @@ class Credentials:
 
     @cached_property
     def chain(self) -> list[Any]:
-        """What it shows to peers. Intermediate CAs that it trusts are included, for a peer that has only the root."""
+        """The chain that it presents to peers. Intermediate CAs that it trusts are included, for a peer that has only
+        the root."""
         issuers = issuers_of(self.certificate, self.known)
         return [
             self.certificate,
@@ -97,7 +102,7 @@ class Credentials:
 
     @cached_property
     def fingerprints(self) -> tuple[list[str], list[str]]:
-        """Of the CAs above its certificate, and of all that it knows."""
+        """The fingerprints of the CAs above its certificate, and those of all CAs that it knows."""
         above, known = (
             sorted({fingerprint(each.public_key()) for each in group})
             for group in ([self.authority, *issuers_of(self.certificate, self.known)], self.known)
@@ -112,7 +117,8 @@ class Credentials:
         return replace(self, lists=[*self.revocations.lists, *lists])
 
     def refusal_of(self, lists: Sequence[Any]) -> str:
-        """Why it cannot take these lists, which would make OpenSSL refuse valid certificates; "" if it can."""
+        """Returns why these lists are refused: they would make OpenSSL reject valid certificates. "" if they are
+        accepted."""
         revocations = self.with_lists(lists).revocations
         if forged := [each for each in revocations.kept if each.is_forged]:
             return f"the {forged[0]} is damaged or from a different CA"
@@ -126,7 +132,7 @@ class Credentials:
         return f"with it, the certificate of {identity_of(self.certificate)} {error}" if is_new else ""
 
     def flaw(self, purpose: Purpose | None = None) -> str:
-        """Why others would refuse the certificate, as the end of a sentence about it; "" if they would not.
+        """Returns why peers would refuse the certificate, as the end of a sentence about it; "" if they would not.
 
         purpose: None if either side of a connection will do.
         """
@@ -138,7 +144,7 @@ class Credentials:
 
 
 def read_revocations(operation: str, folder: Path, known: Sequence[Any]) -> list[Any]:
-    """The folder's lists, if it has any. known: as Credentials.known. Raises InvalidArgument."""
+    """Returns the folder's revocation lists, if it has any. known: as Credentials.known. Raises InvalidArgument."""
     if not os.path.lexists(path := folder / REVOCATIONS):
         return []
     lists = certificates.read_revocations(operation, path)

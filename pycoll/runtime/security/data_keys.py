@@ -26,7 +26,7 @@ Encrypt = KeySource | Sequence[KeySource] | None
 
 
 class WrongKey(InvalidArgument):
-    """The keys that were given do not open it. It is not damaged, so nothing older may take its place."""
+    """The given keys do not decrypt a file. It is not damaged, so no older one may be used in its place."""
 
 
 class Cipher:
@@ -47,7 +47,7 @@ class Cipher:
         return HKDFExpand(SHA512(), _ID_BYTES, b"pycoll key id").derive(self._secret)
 
     def encryptor(self, context: bytes) -> Any:
-        """For one message, which opens only with the same context."""
+        """Returns an encryptor for one message, which can be decrypted only with the same context."""
         from cryptography.cobblestone import Cobblestone256Encryptor
 
         return Cobblestone256Encryptor(self._secret, context)
@@ -57,7 +57,7 @@ class Cipher:
         return encryptor.update(message) + encryptor.finalize()
 
     def decrypt(self, encrypted: bytes, context: bytes) -> bytes | None:
-        """None unless this key has made exactly these bytes with this context."""
+        """Returns the plaintext; None unless this key has made exactly these bytes with this context."""
         from cryptography.cobblestone import Cobblestone256Decryptor
         from cryptography.exceptions import InvalidTag
 
@@ -68,14 +68,14 @@ class Cipher:
             return None
 
     def wrap(self, data_key: Cipher) -> bytes:
-        """WRAP_BYTES that may be stored and sent: this key's id, and the data key encrypted."""
+        """Returns this key's id followed by the encrypted data key: WRAP_BYTES that may be stored and sent."""
         return self.id + self.encrypt(data_key._secret, _WRAP_CONTEXT)
 
 
 class Keys:
-    """What `encrypt=` was given. The first key writes, and all of them read.
+    """The keys that were passed as `encrypt=`. The first one writes, and all of them read.
 
-    Raises InvalidArgument for what is no key. No message shows what may be one.
+    Raises InvalidArgument for a value that is not a key. No message shows a value that may be one.
     """
 
     def __init__(self, operation: str, encrypt: Encrypt = None) -> None:
@@ -101,7 +101,8 @@ class Keys:
             )
 
     def unwrap(self, source: object, wrapped: bytes) -> Cipher:
-        """The data key of `source`. Raises WrongKey, or InvalidArgument if one of the keys fits a part of the wrap."""
+        """Returns the data key of `source`. Raises WrongKey, or InvalidArgument if a key matches only a part of
+        `wrapped`."""
         named, keys = wrapped[:_ID_BYTES], [key for key in self._keys if key]
         for key in keys:
             secret = key.decrypt(wrapped[_ID_BYTES:], _WRAP_CONTEXT)
@@ -114,14 +115,15 @@ class Keys:
         raise WrongKey(f"{self._operation}: {source} is encrypted with key {named.hex()}, and {got}")
 
     def rewrap(self, source: object, wrapped: bytes) -> bytes:
-        """The same data key under the first key; `wrapped` itself if it is under that one already."""
+        """Returns the same data key wrapped by the first key; `wrapped` itself if that key wraps it already."""
         assert self.writer
         data_key = self.unwrap(source, wrapped)
         return wrapped if wrapped.startswith(self.writer.id) else self.writer.wrap(data_key)
 
 
 def write_key_file(path: Path) -> Cipher:
-    """A new key, in a file that only its owner can read. Raises OSError, also if the file exists."""
+    """Creates and returns a new key, in a file that only its owner can read. Raises OSError, also if the file
+    exists."""
     secret = secrets.token_bytes(KEY_BYTES)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
         stream.write(secret.hex() + "\n")

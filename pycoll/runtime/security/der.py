@@ -1,16 +1,16 @@
-"""The little of ASN.1's DER that `cryptography` does not expose."""
+"""The few parts of ASN.1's DER that `cryptography` does not expose."""
 
 SEQUENCE = 0x30
 _LONG = 0x80  # In the first byte of a length, this bit says that the others count the length's bytes.
 
 
 def split(data: bytes) -> list[bytes]:
-    """The elements that follow each other, each with its tag and length. Raises ValueError."""
-    found, at = [], 0
-    while at < len(data):
-        _, end = _bounds(data, at)
-        found.append(data[at:end])
-        at = end
+    """Splits DER into its consecutive elements, each with its tag and length. Raises ValueError."""
+    found, offset = [], 0
+    while offset < len(data):
+        _, end = _bounds(data, offset)
+        found.append(data[offset:end])
+        offset = end
     return found
 
 
@@ -26,12 +26,12 @@ def sequence(*elements: bytes) -> bytes:
     return bytes([SEQUENCE, _LONG + count]) + len(content).to_bytes(count, "big") + content
 
 
-def _bounds(data: bytes, at: int) -> tuple[int, int]:
-    """Of the content of the element that begins there."""
-    begin, length = at + 2, int.from_bytes(data[at + 1 : at + 2], "big")
+def _bounds(data: bytes, offset: int) -> tuple[int, int]:
+    """Returns the start and end of the content of the element at `offset`."""
+    begin, length = offset + 2, int.from_bytes(data[offset + 1 : offset + 2], "big")
     if length >= _LONG:
         begin += length - _LONG
-        length = int.from_bytes(data[at + 2 : begin], "big")
+        length = int.from_bytes(data[offset + 2 : begin], "big")
     if begin + length > len(data):
         raise ValueError("its DER is truncated")
     return begin, begin + length

@@ -19,7 +19,8 @@ _WRAP_AT = len(_MAGIC) + 1
 
 @contextmanager
 def writing(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
-    """A stream whose bytes replace `path` if the block ends well. It is encrypted unless `keys` write plain files.
+    """Yields a stream whose bytes replace `path` if the block succeeds. It is encrypted unless `keys` write plain
+    files.
 
     kind: what the content is; a reader must name the same. Raises OSError, or WrongKey if the file to be replaced has a
     key that is not among `keys`.
@@ -45,7 +46,8 @@ def writing(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[by
 
 @contextmanager
 def reading(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
-    """The content of a file that `writing` made. Raises OSError, WrongKey, or InvalidArgument if it is damaged."""
+    """Yields the content of a file that `writing` made. Raises OSError, WrongKey, or InvalidArgument if it is
+    damaged."""
     with path.open("rb") as file:
         if wrapped := _wrapped_key(operation, file):
             yield cast(IO[bytes], EncryptedReader(operation, file, keys.unwrap(path, wrapped), kind))
@@ -56,9 +58,9 @@ def reading(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[by
 
 
 def rekey_file(operation: str, path: Path, keys: Keys) -> bool:
-    """Puts the file under the first of `keys`; False if it was already.
+    """Rewraps the file's data key with the first of `keys`. Returns False if that key wraps it already.
 
-    The wrap is replaced by one write within the file's first sector, which a disk makes whole or not at all.
+    The wrapped key is replaced by one write within the file's first sector, which a disk performs atomically.
     """
     with path.open("r+b") as file:
         if not (before := _wrapped_key(operation, file)):
@@ -70,7 +72,7 @@ def rekey_file(operation: str, path: Path, keys: Keys) -> bool:
 
 
 def _wrapped_key(operation: str, file: IO[bytes]) -> bytes | None:
-    """Reads the header. None if the file is not an encrypted one."""
+    """Reads the header and returns its wrapped key; None if the file is not encrypted."""
     header = file.read(_WRAP_AT + WRAP_BYTES)
     if not _MAGIC.startswith(header[: len(_MAGIC)]):
         return None
@@ -81,7 +83,8 @@ def _wrapped_key(operation: str, file: IO[bytes]) -> bytes | None:
 
 
 def _check_replaceable(operation: str, path: Path, keys: Keys) -> None:
-    """A run that was started with a wrong key, or with none, must not destroy what the right one opens."""
+    """Raises WrongKey if the existing file needs another key. A run that was started with a wrong key, or with none,
+    must not destroy data that the right one decrypts."""
     try:
         with suppress(FileNotFoundError), path.open("rb") as file:
             if wrapped := _wrapped_key(operation, file):

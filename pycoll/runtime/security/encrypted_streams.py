@@ -1,7 +1,7 @@
-"""Encrypted streams that can be read at any place. See docs/encrypted-files.md.
+"""Encrypted streams with random access. See docs/encrypted-files.md.
 
 The library decrypts a message only from its start, so each MiB is a message of its own, a segment. Its context is its
-number and the stream's name. The last segment is shorter than the others, and may be empty: so a cut is found.
+number and the stream's name. The last segment is shorter than the others, and may be empty, so truncation is detected.
 """
 
 import io
@@ -20,7 +20,7 @@ def _context(name: str, segment: int) -> bytes:
 
 
 class EncryptedWriter(io.RawIOBase):
-    """Appends to `file`, which it leaves open. Without finish(), what it wrote counts as cut off."""
+    """Encrypts and appends to `file`, which it leaves open. Without finish(), the stream counts as truncated."""
 
     def __init__(self, file: IO[bytes], key: Cipher, name: str) -> None:
         self._file, self._key, self._name = file, key, name
@@ -46,14 +46,14 @@ class EncryptedWriter(io.RawIOBase):
         return len(whole)
 
     def finish(self) -> None:
-        """Ends the stream, and brings the file to the disk."""
+        """Ends the stream, and syncs the file to disk."""
         self._file.write(self._encryptor.finalize())
         self._file.flush()
         os.fsync(self._file.fileno())
 
 
 class EncryptedReader(io.RawIOBase):
-    """Reads what lies in `file` from its position to its end, and leaves it open. Gives only authenticated bytes.
+    """Decrypts `file` from its position to its end, and leaves it open. It returns only authenticated bytes.
 
     Raises InvalidArgument, in the name of `operation`, for a file that is not as it was written.
     """
@@ -95,13 +95,13 @@ class EncryptedReader(io.RawIOBase):
             end = min(begin + STORED_SEGMENT, self._end)
             plain = self._key.decrypt(self._file.read(end - begin), _context(self._name, number))
             if plain is None:
-                raise damaged(self._operation, self._file.name, self._flaw(number, begin, end))
+                raise damaged(self._operation, self._file.name, self._describe_damage(number, begin, end))
             if len(self._recent) == 2:
                 del self._recent[next(iter(self._recent))]
             self._recent[number] = plain
         return self._recent[number]
 
-    def _flaw(self, number: int, begin: int, end: int) -> str:
+    def _describe_damage(self, number: int, begin: int, end: int) -> str:
         if end - begin < OVERHEAD + TAG_BYTES:
             return f"it is truncated after {end} bytes"
         flaw = f"its bytes {begin} to {end} were changed, reordered, or taken from another file"

@@ -1,4 +1,4 @@
-"""Decides who may do what in a secure process, and keeps that current while files and verdicts change."""
+"""Decides who may do what in a secure process, and keeps that current as files, revocations and evictions change."""
 
 import threading
 import weakref
@@ -24,11 +24,11 @@ from .renewals import Renewals
 from .revocation_updates import RevocationUpdates
 
 _VERBS = {"join": "be a member", "fetch": "fetch state", "watch": "watch", "evict": "evict", "train": "train"}
-_LAST_SHARE = 0.1  # of a certificate's life, in which the log asks for a new one
+_EXPIRY_WARNING_SHARE = 0.1  # A warning asks for renewal in this last part of a certificate's life.
 
 
 class Denial(NamedTuple):
-    """reason: one of a few words, for the audit log."""
+    """The reason for refusing a peer. reason: one of a few words, for the audit log. sentence: the full explanation."""
 
     reason: str
     sentence: str
@@ -41,7 +41,10 @@ class _LinkState:
 
 
 class Guard:
-    """issuer: the authority, where a secret makes this process one. folder: that the credentials are from."""
+    """Holds a secure process's credentials and policy, and authorizes its peers.
+
+    issuer: the CA, if a secret makes this process one. folder: where the credentials were read from.
+    """
 
     def __init__(self, credentials: Credentials, issuer: Authority | None = None, folder: Path | None = None) -> None:
         openssl_version()
@@ -51,7 +54,7 @@ class Guard:
         self.evicted: frozenset[str] = frozenset()  # parties
         #: The names of its policy and revocation files, while they cannot be read.
         self.unreadable: frozenset[str] = frozenset()
-        #: Is given a sentence when this process may no longer be a member.
+        #: Called with the reason when this process may no longer be a member.
         self.leave: Callable[[str], object] = lambda _: None
         #: Passes new revocation lists, in DER and concatenated, on to other ranks.
         self.spread: Callable[[bytes], object] = lambda _: None
@@ -60,7 +63,8 @@ class Guard:
         self._updates = RevocationUpdates()
         self._warned_of: Any = None  # a certificate, and whether it had expired by then
         self._has_left = False
-        self.changes: set[tuple[str, str, int]] = set()  # The audit log has these: job, "join" or "loss", and member.
+        # The membership changes that are in the audit log: job, "join" or "loss", and member.
+        self.changes: set[tuple[str, str, int]] = set()
 
     @property
     def identity(self) -> Identity:
@@ -72,11 +76,12 @@ class Guard:
 
     @property
     def authority(self) -> str:
-        """The fingerprint of its key, which is public."""
+        """The fingerprint of its CA's key, which is public."""
         return fingerprint(self.credentials.authority.public_key())
 
     def denial(self, identity: Identity, actions: Sequence[str]) -> Denial | None:
-        """None if `identity`, whose certificate TLS has accepted at some time, may do one of the actions now."""
+        """Returns why `identity` may do none of the actions now, or None. TLS has accepted its certificate at some
+        time."""
         self._updates.note_peer(identity, self.credentials)
         if self.credentials.revocations.covers(identity):
             return Denial("revoked", f"the certificate of {identity} is revoked")
@@ -89,7 +94,8 @@ class Guard:
         return None
 
     def suspension(self, identity: Identity) -> Denial | None:
-        """An unreadable file may be meant to deny anybody. A job's members are spared, or a typo would end the job."""
+        """Returns a denial while a policy or revocation file is unreadable, since it may be meant to deny anybody. A
+        job's members are exempt, or a typo would end the job."""
         if not (unreadable := self.unreadable) or not self.policy.suspend_if_unreadable:
             return None
         # keyrefs() is a snapshot, so the listener's thread does not wait for this lock while it holds its own.
@@ -99,18 +105,19 @@ class Guard:
         return Denial("unreadable", f"access is suspended until {min(unreadable)} is corrected")
 
     def exclusion(self) -> str:
-        """Why this process may not be a member; "" if it may."""
+        """Returns why this process may not be a member; "" if it may."""
         with self._lock:  # See evict_self().
             denial = self.denial(self.identity, ["join"])
         return denial.sentence if denial else ""
 
     def objection(self) -> str:
-        """Why the others would not begin a job with this process; "" if they would."""
+        """Returns why the others would not start a job with this process; "" if they would."""
         flaw = self.credentials.flaw("ssl_client") or self.credentials.flaw("ssl_server")
         return f"the certificate of {self.identity} {flaw}" if flaw else self.exclusion()
 
     def for_observer(self) -> list[list[str]]:
-        """Credentials.hex(), for a process of this user, who could read the key's file or the secret."""
+        """Returns credentials, as Credentials.hex(), for a process of this user, who could read the key or secret
+        anyway."""
         credentials = Credentials.issued_by(self._issuer, "observer") if self._issuer else self.credentials
         return credentials.hex()
 
@@ -121,7 +128,7 @@ class Guard:
             self.audit.record(event, **facts)
 
     def record_refusal(self, service: str, address: str, denial: Denial, certificate: bytes) -> None:
-        """certificate: that the caller has shown, or b""."""
+        """Logs a refused connection. certificate: the one that the caller has presented, or b""."""
         shown: dict[str, str] = {}
         with suppress(ValueError, x509.InvalidVersion):
             shown = facts_of(identity_in(certificate))
@@ -131,7 +138,7 @@ class Guard:
     # ---- Changes. They take effect for members with the next review() or cut_off().
 
     def renew(self, credentials: Credentials) -> None:
-        """Takes their chain and key. Raises InvalidArgument."""
+        """Switches to the chain and key of renewed credentials. Raises InvalidArgument."""
         with self._lock:
             former, (certificate, *intermediates) = self.credentials, credentials.chain
             new = replace(former, certificate=certificate, key=credentials.key, intermediates=intermediates)
@@ -150,11 +157,12 @@ class Guard:
                     link.renew()
 
     def offer_revocations(self, lists: bytes, *, is_relayed: bool = False) -> str:
-        """lists: in DER and concatenated. is_relayed: by another rank. Returns why they are refused, or ""."""
+        """Queues revocation lists, and returns why they are refused, or "". lists: in DER and concatenated. is_relayed:
+        they come from another rank."""
         return self._updates.offer(lists, self.credentials, is_relayed=is_relayed)
 
     def compare_revocations(self, digests: Iterable[str]) -> None:
-        """digests: of a new group's ranks. If their folders differ, each passes its lists on."""
+        """Compares the digests of a new group's revocation lists. If they differ, this rank will pass its lists on."""
         if set(digests) != {self.credentials.revocations.digest}:
             self._updates.is_spread = False
 
@@ -164,7 +172,8 @@ class Guard:
             self.record("policy", **policy.facts())
 
     def evict(self, parties: Iterable[str], by: str) -> None:
-        """Raises ValueError for those who have the secret, since they could give themselves another name."""
+        """Evicts parties. Raises ValueError for the holders of the secret, since they could give themselves another
+        name."""
         with self._lock:
             for party in sorted(set(parties) - self.evicted):
                 if party == HOLDER:
@@ -173,13 +182,15 @@ class Guard:
                 self.record("eviction", party=party, by=by)
 
     def evict_self(self, by: str, confirm: Callable[[], object]) -> None:
-        """No other thread learns of the exclusion before confirm() returns, since the process may end at once."""
+        """Evicts this process's own party. No other thread learns of it before confirm() returns, since the process may
+        then end at once."""
         with self._lock:
             self.evict([self.identity.party], by)
             confirm()
 
     def verdicts(self) -> list[str]:
-        """What another rank's inherit() takes: the revocation lists in hexadecimal, and the evicted parties."""
+        """Returns the input of another rank's inherit(): the revocation lists in hexadecimal, and the evicted
+        parties."""
         lists = *self._updates.waiting(), *self.credentials.revocations.lists
         return [b"".join(ders_of(lists)).hex(), *sorted(self.evicted)]
 
@@ -192,7 +203,7 @@ class Guard:
     # ---- Members
 
     def add_link(self, link: Any, announced: bytes) -> None:
-        """A _core.TcpLink with this context, whose ranks are reviewed from now on. announced: as in Renewals."""
+        """Adds a _core.TcpLink with this context, whose ranks are reviewed from now on. announced: as in Renewals."""
         with self._lock:
             self._links.setdefault(link, _LinkState(Renewals(announced)))
 
@@ -200,13 +211,13 @@ class Guard:
         return link in self._links
 
     def parties_in(self, link: Any | None) -> list[str]:
-        """With this process's own."""
+        """Returns the parties of a link's ranks, including this process's own."""
         return sorted(
             {self.identity.party, *(identity.party for identity in (_identities_in(link) if link else {}).values())}
         )
 
     def review(self) -> None:
-        """To be called a few times a second."""
+        """Applies new revocations, rechecks the members, and flushes the audit log. Call it a few times a second."""
         self._updates.apply(self.credentials, self.spread, self._take_revocations)
         self.cut_off()
         self._updates.warn_of_unknown_issuers(self.credentials.revocations)
@@ -215,7 +226,7 @@ class Guard:
             self.audit.flush()
 
     def cut_off(self) -> None:
-        """The ranks that may no longer be members, which may include this one."""
+        """Disconnects the ranks that may no longer be members, which may include this one."""
         with self._lock:
             if (exclusion := self.exclusion()) and not self._has_left:
                 self.leave(exclusion)
@@ -253,7 +264,7 @@ class Guard:
         certificate = self.credentials.certificate
         begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         stage = certificate, now() > end
-        if self._warned_of != stage and end < now() + _LAST_SHARE * (end - begin):
+        if self._warned_of != stage and end < now() + _EXPIRY_WARNING_SHARE * (end - begin):
             self._warned_of = stage
             log.warning(
                 "secure: the certificate of %s %s at %s, after which this rank cannot open new connections; put a "
@@ -267,5 +278,5 @@ def _identities_in(link: Any) -> dict[int, Identity]:
 
 
 def facts_of(identity: Identity) -> dict[str, str]:
-    """For the audit log."""
+    """Returns an identity's fields for the audit log."""
     return {"party": identity.party, "role": identity.role, "serial": f"{identity.serial:x}"}

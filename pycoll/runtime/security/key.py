@@ -1,4 +1,4 @@
-"""The key of a job, by which its processes tell each other from strangers. See docs/security.md."""
+"""The key of a job, by which its processes authenticate each other. See docs/security.md."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ _SALT = b"pycoll shared key"
 
 @dataclass(eq=False)
 class Key:
-    """Copies of a process's settings share one Key, so that all have it once it is learned.
+    """A job's secret, and how its connections are secured.
 
-    guard: all connections use TLS with its credentials, as in a secure job. audience: tells apart listeners that have
-    the same credentials. encrypts: connections that leave the machine use TLS in any case.
-    parent_secret: of the key that this one is derived from.
+    Copies of a process's settings share one Key, so that all have the secret once it is learned.
+
+    guard: if set, all connections use TLS with its credentials, as in a secure job. audience: tells apart listeners
+    that have the same credentials. encrypts: connections that leave the machine use TLS in any case. parent_secret:
+    that of the key from which this one is derived.
     """
 
     secret: str = field(default="", repr=False)
@@ -41,7 +43,8 @@ class Key:
 
     @property
     def is_drawn(self) -> bool:
-        """Nobody was told such a key, so addresses carry it, and the job's user gets it on the job's machines."""
+        """Whether pycoll has generated the key. Nobody else knows it then, so addresses carry it, and the job's user
+        can get it on the job's machines."""
         return self.kind in ("drawn", "local")
 
     def adopt(self, other: Key) -> None:
@@ -64,14 +67,16 @@ class Key:
         return _core.TlsContext.of_key(self.shared_key())
 
     def derived(self, audience: str) -> Key:
-        """For some listeners only. A random audience keeps out who has not seen it, such as this user's other jobs."""
+        """Returns a key for the listeners of one audience. A random audience keeps out those who have not seen it, such
+        as this user's other jobs."""
         secret = "" if self.guard else hmac.new(self.secret.encode(), audience.encode(), "sha256").hexdigest()
         return replace(self, secret=secret, kind="given", audience=audience, parent_secret=self.secret)
 
 
 @functools.lru_cache(maxsize=16)
 def _stretched(secret: str) -> bytes:
-    """A handshake is enough to test guesses offline, so a secret that a person may have chosen gets a slow hash."""
+    """Derives a key from a secret. A handshake is enough to test guesses offline, so a secret that a person may have
+    chosen gets a slow hash."""
     if is_generated(secret):
         return hmac.digest(_SALT, secret.encode(), "sha256")
     return hashlib.scrypt(os.fsencode(secret), salt=_SALT, n=1 << 14, r=8, p=1, dklen=32)
@@ -86,6 +91,6 @@ def user_key() -> Key:
 
 
 def split_address(address: str) -> tuple[Key | None, str]:
-    """The key and the rest of "key@host:port" or "host:port"."""
+    """Splits "key@host:port" or "host:port" into the key, if any, and the rest."""
     secret, _, rest = address.rpartition("@")
     return Key(secret, "drawn") if secret else None, rest

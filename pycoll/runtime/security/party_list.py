@@ -8,7 +8,7 @@ from .certificates import check_party
 
 
 def parse_parties(operation: str, source: str, text: str) -> list[str]:
-    """source: the file or option, for messages. Raises InvalidArgument."""
+    """Returns the party names in `text`. source: the file or option, for messages. Raises InvalidArgument."""
     lines = [re.sub(r"(^|[\s,])#.*", "", line.lstrip("\ufeff")).strip() for line in text.split("\n")]
     has_other_separators = sum(map(bool, lines)) > 1 or "," in "".join(lines)
     found: dict[str, None] = {}  # an ordered set

@@ -39,7 +39,7 @@ _WORD = re.compile(r"[\w.@-]+")
 
 @dataclass(frozen=True)
 class Policy:
-    """For each action, roles and "party:NAME". Those under `deny` may do nothing, whatever the others say.
+    """The roles and "party:NAME" entries that are allowed each action. Those under `deny` are allowed nothing.
 
     exact_names: whether `deny` matches only whole names in their case; see _matches(). as_typed: the actions and
     entries that were decoded or trimmed for the other fields, and that also match as they are. lists: the denied names
@@ -59,24 +59,24 @@ class Policy:
     _denied: dict[str, bool] = field(default_factory=dict, init=False, repr=False, compare=False)  # by party
 
     def allows(self, identity: Identity, action: str) -> bool:
-        if identity.party not in self._denied:  # It is kept so that each doubt is logged once.
+        if identity.party not in self._denied:  # It is cached so that each warning is logged once.
             self._denied[identity.party] = self._denies(identity.party)
         if identity.role in self.deny or self._denied[identity.party]:
             return False
-        return identity.role in getattr(self, action) or self._names(identity.party, action)
+        return identity.role in getattr(self, action) or self._lists_party(identity.party, action)
 
     def denied_beyond(self, parties: Iterable[str]) -> list[str]:
-        """The entries of `deny` that name a party, but none of these."""
+        """Returns the entries of `deny` that name a party, but none of `parties`."""
         known = set(parties)
         folded = set(map(_folded, known))
         return [entry for entry in self.deny if entry not in ROLES and not self._matches(entry, known, folded)]
 
     def facts(self) -> dict[str, Any]:
-        """For the audit log."""
+        """Returns the policy's fields for the audit log."""
         options = (name for name in _OPTIONS if getattr(self, name) != getattr(Policy, name))
         return {name: getattr(self, name) for name in (*_ACTIONS, *options)}
 
-    def _names(self, party: str, action: str) -> bool:
+    def _lists_party(self, party: str, action: str) -> bool:
         return _PARTY + party in getattr(self, action) or (action, _PARTY + party) in self.as_typed
 
     def _matches(self, entry: str, parties: set[str], folded: set[str]) -> bool:
@@ -94,7 +94,7 @@ class Policy:
         return name in parties if self.exact_names else _resembles(entry, folded)
 
     def _denies(self, party: str) -> bool:
-        if self._names(party, "deny"):
+        if self._lists_party(party, "deny"):
             return True
         entries, folded = [each for each in self.deny if each not in ROLES], {_folded(party)}
         for entry in entries:
@@ -117,35 +117,37 @@ class Policy:
 
     @staticmethod
     def read(operation: str, path: Path) -> Policy:
-        """What the file leaves out stays as by default. Raises InvalidArgument."""
+        """Reads a policy file. Missing keys keep their defaults. Raises InvalidArgument."""
         text = read_text(operation, path)
         try:
             if not text.strip():
                 raise ValueError("is empty, wanted JSON")
             if not isinstance(given := parse_json(text + "\n"), dict):  # With a line end, errors name their line.
                 raise ValueError(f'has a {type(given).__name__}, wanted {{"join": [...], ...}}')
-            doubts = list(_doubts_in(text, is_exact=given.get("exact_names") is True))
+            suspicious = list(_suspicious_tokens(text, is_exact=given.get("exact_names") is True))
         except ValueError as error:
             raise InvalidArgument(f"{operation}: {path} {error}") from None
-        for token, wanted in doubts[:_MOST_WARNINGS]:
-            log.warning("%s: %s %s", operation, path, _has(token, wanted))
-        if len(doubts) > _MOST_WARNINGS:
-            log.warning("%s: %s has %d suspicious places in all", operation, path, len(doubts))
+        for token, wanted in suspicious[:_MOST_WARNINGS]:
+            log.warning("%s: %s %s", operation, path, _describe_token(token, wanted))
+        if len(suspicious) > _MOST_WARNINGS:
+            log.warning("%s: %s has %d suspicious places in all", operation, path, len(suspicious))
         actions: dict[str, Any] = {action: tuple(given[action]) for action in _ACTIONS if action in given}
         actions["deny"] = tuple(_denied_in(json.loads(text, object_pairs_hook=tuple)))
         options = {name: given[name] for name in _OPTIONS if name in given}
         if options.get("exact_names"):
             return Policy(**actions, **options)
-        meant: dict[str, Any] = {
-            action: tuple(_meant(action, name) for name in names) for action, names in actions.items()
+        normalized: dict[str, Any] = {
+            action: tuple(_normalized(action, name) for name in names) for action, names in actions.items()
         }
-        as_typed = {(action, name) for action, names in actions.items() for name in set(names) - set(meant[action])}
-        lists = {_meant("deny", name).removeprefix(_PARTY) for name in actions["deny"] if _SEPARATOR.search(name)}
-        return Policy(**meant, **options, as_typed=frozenset(as_typed), lists=frozenset(lists))
+        as_typed = {
+            (action, name) for action, names in actions.items() for name in set(names) - set(normalized[action])
+        }
+        lists = {_normalized("deny", name).removeprefix(_PARTY) for name in actions["deny"] if _SEPARATOR.search(name)}
+        return Policy(**normalized, **options, as_typed=frozenset(as_typed), lists=frozenset(lists))
 
 
 def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
-    """The entries under every "deny", also in values that a repeated key hides. Objects are tuples of pairs."""
+    """Yields the entries under every "deny", also in values that a repeated key hides. Objects are tuples of pairs."""
     if isinstance(value, (tuple, list)):
         for key, each in value if isinstance(value, tuple) else enumerate(value):
             yield from _denied_in(each, is_under_deny or key == "deny")
@@ -153,31 +155,32 @@ def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
         yield value if value in ROLES else _PARTY + value.removeprefix(_PARTY)
 
 
-def _has(token: re.Match[str], wanted: str) -> str:
-    """The end of a sentence about a place. It counts the lines before it, so it is only for what is reported."""
+def _describe_token(token: re.Match[str], wanted: str) -> str:
+    """Returns the end of a sentence about a token. It counts the lines before it, so call it only for reported
+    tokens."""
     line = token.string.count("\n", 0, token.start()) + 1
     return f"has {token[0]} in line {line}, wanted {wanted}"
 
 
-def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[str], str]]:
+def _suspicious_tokens(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[str], str]]:
     """Yields each suspicious token, and what is wanted in its place. Raises ValueError."""
     members: dict[str, list[re.Match[str]]] = {}
     for key, *value in _members_of(text):
         if (name := json.loads(key[0])) not in (*_ACTIONS, *_OPTIONS):
-            raise ValueError(_has(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
+            raise ValueError(_describe_token(key, f"one of {', '.join((*_ACTIONS, *_OPTIONS))}"))
         if name in members:
             yield key, 'each key once; this one is repeated, and only the last counts, except for "deny"'
         members[name] = value
     for name, (first, *rest) in members.items():
         if name in _OPTIONS and first[0] not in ("true", "false"):
-            raise ValueError(_has(first, f'true or false for "{name}"'))
+            raise ValueError(_describe_token(first, f'true or false for "{name}"'))
         if name in _ACTIONS and first[0] != "[":
-            raise ValueError(_has(first, f'a list for "{name}"'))
+            raise ValueError(_describe_token(first, f'a list for "{name}"'))
         for token in rest[:-1]:
             if (entry := json.loads(token[0]) if token[0].startswith('"') else "") in ROLES:
                 continue
             if not entry.startswith(_PARTY) or not (party := entry.removeprefix(_PARTY)):
-                raise ValueError(_has(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
+                raise ValueError(_describe_token(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
             if party != _trimmed(party):
                 yield token, "a name without surrounding spaces or invisible characters"
             elif len(unquote(party)) > 64:
@@ -188,7 +191,8 @@ def _doubts_in(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[str], st
 
 
 def _members_of(text: str) -> Iterator[list[re.Match[str]]]:
-    """The tokens of each key and its value in a valid JSON object. `json` keeps neither lines nor repeated keys."""
+    """Yields the tokens of each key and its value in a valid JSON object. `json` keeps neither lines nor repeated
+    keys."""
     member, depth = [], 0
     for token in _TOKEN.finditer(text, text.index("{") + 1, text.rindex("}")):
         member.append(token)
@@ -198,8 +202,9 @@ def _members_of(text: str) -> Iterator[list[re.Match[str]]]:
             member = []
 
 
-def _meant(action: str, entry: str) -> str:
-    """A stray space must not let a denied party in, and must not grant anything either."""
+def _normalized(action: str, entry: str) -> str:
+    """Percent-decodes an entry, and trims it under "deny" only: a stray space must neither let a denied party in, nor
+    grant anything."""
     if action == "deny" and entry not in ROLES:
         entry = _PARTY + (_trimmed(name := entry.removeprefix(_PARTY)) or name)
     return unquote(entry)

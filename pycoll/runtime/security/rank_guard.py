@@ -20,7 +20,7 @@ from .credentials import Credentials, read_revocations
 from .guard import Guard, facts_of
 from .policy import POLICY, Policy
 
-_REVIEW = 0.25  # seconds between two
+_REVIEW_SECONDS = 0.25  # between two reviews
 _KEPT = "the previous one stays in effect"
 _SUSPENDED = (
     "until it is corrected, all but a job's current members are refused (a policy with "
@@ -30,8 +30,11 @@ _SUSPENDED = (
 
 @dataclass(frozen=True)
 class Sources:
-    """folder: of an identity; where it is None, the secret counts. policy: by default the folder's, if it has one.
-    is_drawn: the secret is for one job. joins: a job under way is to decide whether the process may come."""
+    """Where a guard's credentials, policy and audit log come from.
+
+    folder: an identity's; if it is None, the secret is used. policy: by default the folder's, if it has one. is_drawn:
+    the secret is for one job. joins: a running job will decide whether to admit the process.
+    """
 
     secret: str = field(default="", repr=False)
     folder: Path | None = None
@@ -53,7 +56,7 @@ _guards: PerProcess[dict[Sources, Guard]] = PerProcess(lambda _: None)
 
 
 def guard_of_caller(operation: str, sources: Sources) -> Guard:
-    """For a command that calls a job and ends. Raises InvalidArgument and TransportError."""
+    """Returns a guard for a command that calls a job and ends. Raises InvalidArgument and TransportError."""
     if sources.folder:
         guard = Guard(Credentials.read(operation, sources.folder), folder=sources.folder)
     else:
@@ -64,12 +67,12 @@ def guard_of_caller(operation: str, sources: Sources) -> Guard:
 
 
 def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
-    """The same one for the same sources. Raises InvalidArgument and TransportError."""
+    """Returns this process's guard for `sources`, created on first use. Raises InvalidArgument and TransportError."""
     guards = _guards.get(dict)
     if sources not in guards:
-        files = _Files(sources)
+        files = _FileWatcher(sources)
         guard = guard_of_caller(operation, sources)
-        # One that will be refused must not spoil the log by signing it.
+        # A rank that will be refused must not invalidate the log by signing it.
         if sources.audit and not (guard.credentials.flaw() or guard.exclusion()):
             _open_audit(operation, guard, sources, sources.audit)
         start_thread("pycoll guard", lambda: files.follow(guard))
@@ -78,7 +81,7 @@ def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
 
 
 def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> None:
-    """Only what `verify` will accept goes into a log."""
+    """Opens the guard's audit log, after checking that `verify` will accept what this process signs."""
     if guard.identity.role not in SIGNING_ROLES:
         raise InvalidArgument(
             f"{operation}: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it"
@@ -101,40 +104,41 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
     audit.record("open", **facts_of(guard.identity), authority=guard.authority, policy=guard.policy.facts())
 
 
-class _Files:
-    """A file that cannot be read may be half written, so it is read again before access is suspended."""
+class _FileWatcher:
+    """Reloads a guard's files when they change. An unreadable file may be half written, so it is read again before
+    access is suspended."""
 
     def __init__(self, sources: Sources) -> None:
         self._sources, self._folder = sources, sources.folder
-        self._takers: dict[Path, Callable[[Guard], None]] = {}
+        self._loaders: dict[Path, Callable[[Guard], None]] = {}
         if sources.policy_file:
-            self._takers[sources.policy_file] = self._take_policy
+            self._loaders[sources.policy_file] = self._load_policy
         if sources.folder:
-            self._takers |= {sources.folder / name: self._take_identity for name in (CERTIFICATE, KEY)}
-            self._takers[sources.folder / REVOCATIONS] = self._take_revocations
-        self._stamps = {path: _stamp(path) for path in self._takers}
+            self._loaders |= {sources.folder / name: self._load_identity for name in (CERTIFICATE, KEY)}
+            self._loaders[sources.folder / REVOCATIONS] = self._load_revocations
+        self._stamps = {path: _stamp(path) for path in self._loaders}
         self._failed: set[Path] = set()
 
     def follow(self, guard: Guard) -> None:
         while True:
-            time.sleep(_REVIEW)
+            time.sleep(_REVIEW_SECONDS)
             self._reload(guard)
             try:
                 guard.review()
                 guard.unreadable &= {path.name for path in self._failed}  # Corrected files are in effect only now.
-            except Exception as error:  # Later verdicts need this thread.
+            except Exception as error:  # Later revocations and evictions need this thread.
                 log.warning("secure: the members' certificates could not be rechecked: %r", error)
 
     def _reload(self, guard: Guard) -> None:
-        before, self._stamps = self._stamps, {path: _stamp(path) for path in self._takers}
+        before, self._stamps = self._stamps, {path: _stamp(path) for path in self._loaders}
         failed, self._failed = self._failed, set()
-        for path, take in self._takers.items():
+        for path, load in self._loaders.items():
             if not (has_changed := before[path] != self._stamps[path]) and path not in failed:
                 continue
             try:
-                take(guard)
+                load(guard)
             except (Error, OSError) as error:
-                if take == self._take_identity:
+                if load == self._load_identity:
                     log.warning("%s; %s", error, _KEPT)
                     continue
                 self._failed.add(path)
@@ -142,16 +146,16 @@ class _Files:
                     log.warning("%s; %s", error, _SUSPENDED if guard.policy.suspend_if_unreadable else _KEPT)
                     guard.unreadable |= {path.name}
 
-    def _take_policy(self, guard: Guard) -> None:
+    def _load_policy(self, guard: Guard) -> None:
         guard.set_policy(self._sources.read_policy("secure") or guard.policy)
 
-    def _take_revocations(self, guard: Guard) -> None:
+    def _load_revocations(self, guard: Guard) -> None:
         assert self._folder
         lists = read_revocations("secure", self._folder, guard.credentials.known)
         if refusal := guard.offer_revocations(b"".join(ders_of(lists))):
             raise InvalidArgument(f"secure: {self._folder / REVOCATIONS} is refused: {refusal}")
 
-    def _take_identity(self, guard: Guard) -> None:
+    def _load_identity(self, guard: Guard) -> None:
         assert self._folder
         guard.renew(Credentials.read("secure", self._folder))
 

@@ -15,7 +15,8 @@ class _Renewal(NamedTuple):
 
 
 class Renewals:
-    """Those of one link. announced: the certificate that its other ranks have pinned for this one."""
+    """Exchanges renewed certificates over one link. announced: the certificate that the other ranks have pinned for
+    this one."""
 
     def __init__(self, announced: bytes) -> None:
         self._announced, self._count = announced, 0
@@ -29,17 +30,17 @@ class Renewals:
             self._add(link.rank, self._count, own)
         for _, message in link.take_messages(0):
             with suppress(ValueError, TypeError, LookupError):  # A malformed message must not delay an expulsion.
-                self._take(link, message)
+                self._merge(link, message)
         for neighbour in link.neighbours() if self._latest else ():
             if (sent := self._sent.get(neighbour, 0)) < self._count:
                 self._sent[neighbour] = self._count
-                link.send_message(neighbour, self._since(sent))
+                link.send_message(neighbour, self._encode_since(sent))
 
     def _add(self, rank: int, version: int, certificate: bytes) -> None:
         self._latest[rank] = _Renewal(version, certificate, self._count)
         self._count += 1
 
-    def _take(self, link: Any, message: bytes) -> None:
+    def _merge(self, link: Any, message: bytes) -> None:
         known = link.certificates()
         for text, holders in json.loads(message):
             certificate = bytes.fromhex(text)
@@ -48,8 +49,9 @@ class Renewals:
                     link.pin({rank: (certificate, subject_in(certificate))})
                     self._add(rank, version, certificate)
 
-    def _since(self, count: int) -> bytes:
-        """The ranks of a party usually share a certificate, which is sent once."""
+    def _encode_since(self, count: int) -> bytes:
+        """Encodes the renewals after the first `count`. A party's ranks usually share a certificate, which is sent
+        once."""
         holders = defaultdict(list)
         for rank, renewal in self._latest.items():
             if renewal.learned >= count:

@@ -23,17 +23,19 @@ class _Offer(NamedTuple):
 
 
 class RevocationUpdates:
-    """Any thread may offer lists and note peers. is_spread: False if other ranks may lack the lists in effect."""
+    """A queue of new revocation lists. Any thread may offer lists and note peers. is_spread: False if other ranks may
+    lack the lists in effect."""
 
     def __init__(self) -> None:
         self.is_spread = True
         self._offers: deque[_Offer] = deque()  # One stays here until it is in effect, so that a newcomer inherits it.
         self._applying = threading.Lock()
-        #: By each CA of a peer: the lists that left no doubt of it, or None if it is known or was warned of.
+        #: For each CA of a peer: the lists under which it was last checked, or None if it is known or was warned of.
         self._issuers: dict[Any, Revocations | None] = {}
 
     def offer(self, encoded: bytes, credentials: Credentials, *, is_relayed: bool) -> str:
-        """Returns why the lists are refused, or "". They count together, since one may lift what another revokes."""
+        """Queues lists, and returns why they are refused, or "". They are judged together, since one may lift what
+        another revokes."""
         try:
             lists = [x509.load_der_x509_crl(each) for each in der.split(encoded)]
         except (ValueError, x509.InvalidVersion) as error:
@@ -53,11 +55,11 @@ class RevocationUpdates:
     def apply(
         self, credentials: Credentials, spread: Callable[[bytes], object], take: Callable[[Sequence[Any]], object]
     ) -> None:
-        """New lists are passed on before they are taken, while the revoked can still be told."""
+        """Puts the queued lists into effect. They are passed on first, while revoked ranks can still be reached."""
         with self._applying:
             offers, former = self._offers.copy(), credentials.revocations
             try:
-                new = _sift(offers, credentials) if offers or former.is_outdated else []
+                new = _select_new(offers, credentials) if offers or former.is_outdated else []
                 unspread, self.is_spread = new if self.is_spread else [*former.lists, *new], True
                 try:
                     if unspread:
@@ -75,7 +77,8 @@ class RevocationUpdates:
             self._issuers[issuer] = None if is_known else credentials.revocations
 
     def warn_of_unknown_issuers(self, revocations: Revocations) -> None:
-        """Only a handshake sees the certificate of such a CA, and it applies only one list of the CA above."""
+        """Warns of a peer's unknown CA that may be revoked. Only a handshake sees that CA's certificate, and it applies
+        only one list of the CA above."""
         for issuer, checked in self._issuers.copy().items():
             if checked is None:
                 continue
@@ -91,8 +94,8 @@ class RevocationUpdates:
                 self._issuers[issuer] = revocations
 
 
-def _sift(offers: Sequence[_Offer], credentials: Credentials) -> list[Any]:
-    """The offered lists that are to take effect. It logs what becomes of the others."""
+def _select_new(offers: Sequence[_Offer], credentials: Credentials) -> list[Any]:
+    """Returns the offered lists that are to take effect, and logs what becomes of the others."""
     merged = credentials.with_lists([each for offer in offers for each in offer.lists]).revocations
     former = {each.signature for each in credentials.revocations.lists}
     offered = {each.signature for offer in offers for each in offer.lists} - former

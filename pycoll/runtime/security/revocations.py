@@ -27,7 +27,8 @@ from .signers import Signer, as_signer, comparable, named_like, signer_of
 
 
 class RevocationList:
-    """signed: as `cryptography` has parsed it. known: the certificates of the CAs that may have signed it."""
+    """A revocation list with its signer. signed: the list as `cryptography` has parsed it. known: the certificates of
+    the CAs that may have signed it."""
 
     def __init__(self, signed: Any, known: Sequence[Any]) -> None:
         self.signed, self.signer, self.date = signed, signer_of(signed, known), signed.last_update_utc
@@ -74,7 +75,8 @@ class RevocationList:
 
 
 class Revocations:
-    """known: the CAs' certificates, whose revocation covers all below them.
+    """A set of revocation lists, which tells whether a certificate is revoked. known: the CAs' certificates, whose
+    revocation covers all below them.
 
     Attributes:
         kept: the lists that count, the latest first. `lists` has them as they were given.
@@ -83,21 +85,21 @@ class Revocations:
 
     def __init__(self, lists: Iterable[Any], known: Sequence[Any]) -> None:
         self._known, self._made = known, now()
-        every = [RevocationList(each, known) for each in {each.signature: each for each in lists}.values()]
-        every.sort(key=lambda each: (each.date, each.number or 0, each.signed.signature), reverse=True)
-        self.replaced = {old: new for new in reversed(every) for old in every if new.replaces(old, self._made)}
-        self.kept = [each for each in every if each not in self.replaced]
+        parsed = [RevocationList(each, known) for each in {each.signature: each for each in lists}.values()]
+        parsed.sort(key=lambda each: (each.date, each.number or 0, each.signed.signature), reverse=True)
+        self.replaced = {old: new for new in reversed(parsed) for old in parsed if new.replaces(old, self._made)}
+        self.kept = [each for each in parsed if each not in self.replaced]
         self.lists = tuple(each.signed for each in self.kept)
         self._verdicts: dict[Identity, bool] = {}
 
     @property
     def digest(self) -> str:
-        """The same in processes that have the same lists."""
+        """A hash of the lists, which is equal in processes that have the same ones."""
         return hashlib.sha256(b"".join(each.signature for each in self.lists)).hexdigest()[:16]
 
     @property
     def is_outdated(self) -> bool:
-        """A list's date has come since, so it may now replace others."""
+        """Whether a list that was dated in the future has become valid, so that it may now replace others."""
         return any(self._made < each.date <= now() for each in self.kept)
 
     def covers(self, identity: Identity) -> bool:
@@ -121,7 +123,8 @@ class Revocations:
 
     @cached_property
     def _revoked_signers(self) -> set[Signer]:
-        """A CA may have several certificates for a key, and is revoked once all of them are."""
+        """The signers that are revoked. A CA may have several certificates for a key, and is revoked once all of them
+        are."""
         above = {each: signer_of(each, self._known) for each in self._known}
         listed = {each for each, signer in above.items() if self._is_listed(each.serial_number, signer)}
         revoked: set[Signer] = set()
@@ -139,7 +142,8 @@ class Revocations:
         return any(since.lacks(each) for each in self.kept if each.signer.name != name)
 
     def is_foreign(self, given: RevocationList) -> bool:
-        """An unknown issuer may be a known CA's parent, or a peer's intermediate CA."""
+        """Whether a list is from an unrelated CA. An unknown issuer may still be a known CA's parent, or a peer's
+        intermediate CA."""
         if given.signer.key or named_like(given.signer.name, self._known):
             return not given.signer.key
         if any(comparable(each.issuer) == given.signer.name for each in self._known):
@@ -148,7 +152,7 @@ class Revocations:
         return all(each and each.path_length == 0 for each in constraints)
 
     def caveat(self, given: RevocationList) -> str:
-        """Why one of its lists may not do what its sender expects, as the end of a sentence about it; or ""."""
+        """Returns why a list may not do what its sender expects, as the end of a sentence about it; or ""."""
         if later := self.replaced.get(given):
             return f"is ignored, because the {later} is later"
         if given.scope and given.scope.indirect_crl:
@@ -158,7 +162,7 @@ class Revocations:
         return ""
 
     def lacks(self, given: RevocationList) -> bool:
-        """Whether it names a certificate that no list in effect does."""
+        """Whether `given` names a certificate that no list in effect does."""
         return bool(given.serials.difference(*(each.serials for each in self.kept if each.signer == given.signer)))
 
 

@@ -15,7 +15,11 @@ from .certificates import extension, fingerprint
 
 
 class Signer(NamedTuple):
-    """name: as comparable() gives it. key: the fingerprint of a known CA's key, or "". key_id: of any other, or b""."""
+    """The CA that has signed something.
+
+    name: as comparable() gives it. key: the fingerprint of a known CA's key, or "". key_id: the key id of any other CA,
+    or b"".
+    """
 
     name: Any
     key: str = ""
@@ -26,7 +30,7 @@ class Signer(NamedTuple):
 
 
 def comparable(name: Any) -> Any:
-    """OpenSSL ignores case and repeated spaces in names."""
+    """Returns a name in a form that compares as in OpenSSL, which ignores case and repeated spaces."""
     return tuple(frozenset((each.oid, *str(each.value).lower().split()) for each in part) for part in name.rdns)
 
 
@@ -35,7 +39,7 @@ def as_signer(authority: Any) -> Signer:
 
 
 def named_like(name: Any, known: Sequence[Any]) -> list[Any]:
-    """name: as comparable() gives it. known: certificates of CAs."""
+    """Returns the CA certificates in `known` whose subject is `name`, which is as comparable() gives it."""
     return [each for each in known if comparable(each.subject) == name]
 
 
@@ -67,7 +71,8 @@ def check_signatures(operation: str, path: Path, content: Sequence[Any], known: 
 
 
 def _has_signed(key: Any, signed: Any) -> bool:
-    """The checks that `cryptography` has for certificates and lists refuse SHA-1, which OpenSSL accepts."""
+    """Whether `key` has signed a certificate or a list. The checks of `cryptography` would refuse SHA-1, which OpenSSL
+    accepts."""
     content = signed.tbs_certificate_bytes if isinstance(signed, x509.Certificate) else signed.tbs_certlist_bytes
     scheme: tuple[Any, ...] = ()
     try:

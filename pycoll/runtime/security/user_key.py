@@ -10,8 +10,8 @@ from ...errors import InvalidArgument
 from .generated_secret import new_secret
 
 _MOST_BYTES = 4096
-_WRITING = 2.0  # seconds in which the process that has made the file is taken to fill it
-_trouble = ""  # why the file could not be used the last time
+_WRITE_SECONDS = 2.0  # that the process which has created the file gets to fill it
+_last_error = ""  # why the file could not be used the last time
 
 
 def key_file() -> Path:
@@ -19,7 +19,7 @@ def key_file() -> Path:
 
 
 def read_secret() -> str:
-    """The file's text. Raises InvalidArgument."""
+    """Returns the secret in the key file, which it creates if needed. Raises InvalidArgument."""
     path = key_file()
     try:
         _create(path)
@@ -28,7 +28,7 @@ def read_secret() -> str:
     with suppress(OSError):  # A copy may have got the umask's mode. A mounted secret cannot be changed.
         if path.stat().st_mode & 0o077 and path.stat().st_uid == os.geteuid():
             path.chmod(0o600)
-    until = time.monotonic() + _WRITING
+    until = time.monotonic() + _WRITE_SECONDS
     while not (secret := trimmed(read_text("key", path, limit=_MOST_BYTES))).strip():
         if time.monotonic() > until:
             raise InvalidArgument(f"key: {path} is empty")
@@ -37,25 +37,27 @@ def read_secret() -> str:
 
 
 def user_secret() -> str:
-    """The file's text, or a random one if there is none. One machine needs no file, and several get keys_differ()."""
-    global _trouble
+    """Returns the secret in the key file, or a random one if that is unusable. A job on one machine needs no file, and
+    a job on several then fails with keys_differ()."""
+    global _last_error
     try:
-        secret, _trouble = read_secret(), ""
+        secret, _last_error = read_secret(), ""
     except InvalidArgument as error:
-        secret, _trouble = new_secret(), str(error).removeprefix("key: ")
+        secret, _last_error = new_secret(), str(error).removeprefix("key: ")
     return secret
 
 
 def keys_differ() -> str:
-    """The end of a sentence about two processes that do not accept each other, with the remedies."""
-    cause = f" ({_trouble})" if _trouble else ""
+    """Returns the end of a sentence about two processes that do not accept each other, with the remedies."""
+    cause = f" ({_last_error})" if _last_error else ""
     return (
         f"the keys differ{cause}; copy {key_file()} from one host to all others, or set the same PYCOLL_SECRET on all"
     )
 
 
 def _create(path: Path) -> None:
-    """Of the ranks that share a home folder, exactly one writes the file. Raises OSError."""
+    """Creates the key file unless it exists. Among ranks that share a home folder, exactly one writes it. Raises
+    OSError."""
     if os.path.lexists(path):
         return
     if not path.is_absolute():

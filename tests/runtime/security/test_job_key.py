@@ -52,8 +52,8 @@ def test_a_copied_file_is_read_and_hidden_from_other_users(key_file, encoding):
 
 @pytest.mark.parametrize("cause", ["is empty", "cannot be made"])
 def test_without_a_usable_file_the_key_is_random_and_the_refusal_says_why(key_file, cause, monkeypatch):
-    monkeypatch.setattr(user_key, "_WRITING", 0)
-    monkeypatch.setattr(user_key, "_trouble", "")
+    monkeypatch.setattr(user_key, "_WRITE_SECONDS", 0)
+    monkeypatch.setattr(user_key, "_last_error", "")
     if cause == "is empty":
         key_file.parent.mkdir()
     (key_file if cause == "is empty" else key_file.parent).write_text("\n")
