@@ -71,7 +71,7 @@ def test_what_holds_a_destroyed_group_can_use_it(run):
 @pytest.mark.parametrize("version", ["2.99.0+cpu", "2.13.0a0+git1"])
 def test_an_untested_torch_keeps_boxed_objects_and_frees_the_others_without_reading_memory(run, version):
     def body(comm):
-        torch.__version__, held_by_cpp._references = type(torch.__version__)(version), None
+        torch.__version__, held_by_cpp._cpp_refcount = type(torch.__version__)(version), None
         held_by_cpp.can_count.cache_clear()
         group, boxed, dropped = dist.new_group(), dist.new_group().boxed(), weakref.ref(dist.new_group())
         work = dist.all_reduce(x := torch.ones(1), async_op=True)

@@ -12,7 +12,7 @@ from ...errors import Error
 
 
 def unsupported(action: str, consequence: str) -> Error:
-    """The error for a patch or an inspection that has failed."""
+    """Returns the error for a patch or an inspection that has failed."""
     return Error(
         f"cannot {action} in torch {sys.modules['torch'].__version__}, so {consequence}; remove whatever has replaced "
         "it, or install a torch that pycoll is tested with (see docs/torch-patches.md)"

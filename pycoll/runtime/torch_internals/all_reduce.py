@@ -20,7 +20,8 @@ _SUM = c10d.ReduceOp.SUM
 
 
 def _is_real(tensor: Any) -> bool:
-    """torch sums a complex tensor as a real one, and ranks must agree whichever path they take."""
+    """Whether this is a plain tensor that is not complex. torch sums a complex tensor as a real one, and ranks must
+    agree whichever path they take."""
     return type(tensor) is torch.Tensor and not tensor.is_complex()
 
 
@@ -33,10 +34,10 @@ def _is_known(function: Any) -> bool:
 
 
 def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
-    """Calls on plain tensors go straight to the communicator of a group of this class.
+    """Makes dist.all_reduce pass plain tensors straight to the communicator of a group of class `kind`.
 
-    method: its allreduce, which a program may have replaced to see the calls.
-    operations: the core's names of torch's reduce operations.
+    method: the class's allreduce, which a program may have replaced to see the calls. operations: the core's names of
+    torch's reduce operations.
     """
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None
@@ -49,28 +50,28 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
 
     @not_compiled
     @functools.wraps(original)
-    def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False, **named: Any) -> Any:
-        if not (is_compiling() or coalescing or named):
-            own = world._default_pg if group is None else group
+    def all_reduce(tensor: Any, op: Any = _SUM, group: Any = None, async_op: bool = False, **kwargs: Any) -> Any:
+        if not (is_compiling() or coalescing or kwargs):
+            process_group = world._default_pg if group is None else group
             if (
-                type(own) is kind
+                type(process_group) is kind
                 and kind.allreduce is method
-                and "allreduce" not in own.__dict__
+                and "allreduce" not in process_group.__dict__
                 and c10d._world is world
-                and not own._order.pending
+                and not process_group._order.pending
                 and (name := "sum" if op is _SUM else names.get(id(op)))
             ):
                 if not async_op:
-                    if allreduce_plain(own._comm, tensor, name, obstacles):
-                        if name == "avg":  # Gloo's division does so.
-                            own._increment_versions((tensor,))
+                    if allreduce_plain(process_group._comm, tensor, name, obstacles):
+                        if name == "avg":  # Gloo's division increments the version too.
+                            process_group._increment_versions((tensor,))
                         return None
                 elif _is_real(tensor) and (
-                    begun := call_plain(own._comm, "allreduce", tensor, tensor, name, 0, 0, False, obstacles)
+                    work := call_plain(process_group._comm, "allreduce", tensor, tensor, name, 0, 0, False, obstacles)
                 ):
                     if name == "avg":
-                        own._increment_versions((tensor,))
-                    return own._started(begun, [tensor])
-        return original(tensor, op, group, async_op, **named)
+                        process_group._increment_versions((tensor,))
+                    return process_group._started(work, [tensor])
+        return original(tensor, op, group, async_op, **kwargs)
 
     cells[0].cell_contents = all_reduce

@@ -9,7 +9,8 @@ _DEPTH = 12  # Subclasses, schedulers and trainers may wrap an optimizer's metho
 
 
 def get_state_dict_options() -> Any:
-    """The StateDictOptions, if get_state_dict() or get_optimizer_state_dict() is asking for an optimizer's state."""
+    """Returns the StateDictOptions, if get_state_dict() or get_optimizer_state_dict() is asking for an optimizer's
+    state."""
     frame = _frame_of("_get_optim_state_dict")
     return frame and frame.f_locals.get("info")
 
@@ -20,7 +21,7 @@ def is_in_set_state_dict() -> bool:
 
 
 def is_initializing_state() -> bool:
-    """Whether one of those functions is stepping an optimizer, only to make it allocate its state."""
+    """Whether torch's state dict functions are stepping an optimizer, only to make it allocate its state."""
     return _frame_of("_init_optim_state") is not None
 
 

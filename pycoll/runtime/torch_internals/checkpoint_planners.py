@@ -19,9 +19,9 @@ from ...base.logger import level_of_program
 from ...base.threads import once
 from . import unsupported
 
-#: It marks a dict. In a loaded one it is the only key, and has a tuple of one state for each rank that was read.
+#: The key that marks a dict. In a loaded dict it is the only key, and has a tuple of one state for each rank read.
 BY_RANK = "pycoll_by_rank"
-PARAMETERS = "pycoll_parameters"  # In a loaded state, these are the ones that per_rank() was given.
+PARAMETERS = "pycoll_parameters"  # In a loaded state, this key has the parameters that per_rank() was given.
 OPTIONAL = "pycoll_optional"  # If this is true in a marked dict, a checkpoint that lacks the dict leaves it empty.
 
 
@@ -75,7 +75,7 @@ def patch_planners(saver: Any, loader: Any) -> None:
 
 
 def _marked(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
-    """The marked dicts, each with the beginning of its keys in a checkpoint."""
+    """Yields the marked dicts, each with the prefix of its keys in a checkpoint."""
     if isinstance(tree, dict) and BY_RANK in tree:
         yield prefix, tree
     elif isinstance(tree, (dict, list)):
@@ -84,7 +84,8 @@ def _marked(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]
 
 
 def _keyed_by_rank(tree: Any) -> Any:
-    """Copies only the containers that have a marked dict in them."""
+    """Returns the tree with each marked dict stored under this rank's number. Only containers that have one are
+    copied."""
     if is_loaded(tree):
         return tree
     if isinstance(tree, dict) and BY_RANK in tree:
@@ -129,5 +130,5 @@ def _only_saved(tree: Any, prefix: str, paths: set[str], unread: set[str]) -> An
 
 
 def world_position() -> tuple[int, int]:
-    """This process's rank, and the number of ranks, as torch.distributed.checkpoint sees them."""
+    """Returns this process's rank and the number of ranks, as torch.distributed.checkpoint sees them."""
     return (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)

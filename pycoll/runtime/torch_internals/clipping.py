@@ -14,20 +14,20 @@ from . import unsupported
 
 #: A program's call of one of these functions, for any parameters.
 Clip = Callable[[list[torch.Tensor]], Any]
-#: Takes the program's parameters and its call, and returns the result in that one's place.
+#: A wrapper that takes the program's parameters and its call, and whose result replaces that of the call.
 Around = Callable[[list[torch.Tensor], Clip], Any]
 
 _thread = threading.local()
 
 
 def watch_clipping(around: Around) -> None:
-    """From now on `around` surrounds clip_grad_norm_ and clip_grad_value_."""
+    """Routes later calls of clip_grad_norm_ and clip_grad_value_ through `around`."""
     for name in ("clip_grad_norm_", "clip_grad_value_"):
         _watch(name, around)
 
 
 def watch_clipping_by_norm(around: Around) -> None:
-    """From now on `around` surrounds a program's own call of clip_grads_with_norm_."""
+    """Routes a program's own later calls of clip_grads_with_norm_ through `around`."""
     _watch("clip_grads_with_norm_", around)
 
 
@@ -37,25 +37,25 @@ def _watch(name: str, around: Around) -> None:
 
 
 def _patch(decorated: Any, around: Around) -> bool:
-    plain = getattr(decorated, "__wrapped__", None)
-    if plain is None:
+    original = getattr(decorated, "__wrapped__", None)
+    if original is None:
         return False
 
     def clip(parameters: torch.Tensor | Iterable[torch.Tensor], *args: Any, **kwargs: Any) -> Any:
         if getattr(_thread, "is_clipping", False):  # clip_grad_norm_ calls clip_grads_with_norm_.
-            return plain(parameters, *args, **kwargs)
+            return original(parameters, *args, **kwargs)
         listed = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
 
         def call(given: list[torch.Tensor]) -> Any:
             _thread.is_clipping = True
             try:
-                return plain(given if listed else parameters, *args, **kwargs)  # torch warns of an empty generator.
+                return original(given if listed else parameters, *args, **kwargs)  # torch warns of an empty generator.
             finally:
                 _thread.is_clipping = False
 
         return around(listed, call)
 
-    cells = [cell for cell in getattr(decorated, "__closure__", None) or () if cell.cell_contents is plain]
+    cells = [cell for cell in getattr(decorated, "__closure__", None) or () if cell.cell_contents is original]
     for cell in cells:
         cell.cell_contents = clip
     return bool(cells)

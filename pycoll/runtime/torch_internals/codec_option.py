@@ -1,4 +1,4 @@
-"""PYCOLL_CODEC in a script that knows nothing of pycoll: what its user is told of it."""
+"""Reports to the user what PYCOLL_CODEC does in a script that does not use pycoll itself."""
 
 import atexit
 import os
@@ -14,12 +14,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from .dynamo import not_compiled
 
-#: What is said of a model in which a named codec finds nothing to compress.
+#: The message for a model in which a named codec finds nothing to compress.
 NO_MATRIX = "leaves its gradients uncompressed while it trains no matrix of 16- or 32-bit floats of at least 4 KiB"
-_STEPS = 3  # After so many steps of an optimizer, its training has begun.
+_STEPS = 3  # An optimizer's training has begun after this many steps.
 _FEW_ELEMENTS = 1024  # The option would not compress fewer, such as a learned temperature beside the model.
-_said: set[str] = set()
-#: The steps of each optimizer that has made one. By these optimizers "auto" knows what a codec costs.
+_reported: set[str] = set()
+#: The step count of each optimizer that has stepped. "auto" uses these optimizers to tell what a codec costs.
 stepped_optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
@@ -30,43 +30,45 @@ class Option(NamedTuple):
 
     def say(self, sentence: str, topic: str = "") -> None:
         """Writes the line, unless this process has written it, or another on that topic."""
-        if (topic or sentence) not in _said:
-            _said.add(topic or sentence)
+        if (topic or sentence) not in _reported:
+            _reported.add(topic or sentence)
             sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
 
     def say_of_model(self, kind: str, groups: Sequence[Any], sentence: str) -> None:
-        """On the first rank of the model's process groups. The job's first rank speaks for models of a single rank."""
+        """Writes a line about a model, on the first rank of its process groups; on the job's first rank for models of a
+        single rank."""
         if not any(group.rank() for group in [each for each in groups if each.size() > 1] or [dist.group.WORLD]):
             self.say(f"{kind} {sentence}")
 
     def say_of_dense_bytes(self, rank: int, sentence: str) -> None:
-        """On rank 0, unless another line has said why most bytes travel uncompressed."""
+        """Writes a line on rank 0 about why most bytes travel uncompressed, unless another line has explained that."""
         if rank == 0:
             self.say(sentence, "dense bytes")
 
 
 class UseWatch:
-    """Says if rank 0 trains parameters that the option does not reach: after an optimizer's first steps, or at exit."""
+    """Reports if rank 0 trains parameters that the option does not reach: after an optimizer's first steps, or at
+    exit."""
 
     def __init__(self, option: Option) -> None:
         self._option, self._has_model = option, False
         # Each model's parameters by id(), since a weak reference would make Module.to() fail. They map to the number
         # of their trained elements, or to 0 once an optimizer has stepped them.
         self._models: weakref.WeakKeyDictionary[Any, dict[int, int]] = weakref.WeakKeyDictionary()
-        self._first: int | None = None  # It is the id of this process, if that has been rank 0 of a process group.
+        self._rank_zero_pid: int | None = None  # this process's id, if it has been rank 0 of a process group
         update = c10d._update_default_pg
 
         def note_group(group: Any) -> None:
             update(group)
             if group is not None and group.rank() == 0:
-                self._first = os.getpid()
+                self._rank_zero_pid = os.getpid()
 
         c10d._update_default_pg = note_group  # type: ignore[assignment]
         register_optimizer_step_post_hook(self._after_step)
-        atexit.register(lambda: self._report(0) if self._first == os.getpid() else None)
+        atexit.register(lambda: self._report(0) if self._rank_zero_pid == os.getpid() else None)
 
     def note_model(self, model: Any, parameters: Iterable[torch.Tensor]) -> None:
-        """Takes a model that gets lines of its own, with the parameters whose gradients it averages."""
+        """Registers a model that is reported separately, with the parameters whose gradients it averages."""
         if model not in self._models:
             self._has_model = True
             self._models[model] = {id(each): each.numel() * each.requires_grad for each in parameters}

@@ -8,7 +8,7 @@ from . import unsupported
 
 
 def calling_loader(sampler: object, caller: FrameType) -> Any:
-    """The DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, or None."""
+    """Returns the DataLoader whose iterator is calling ``iter(sampler)`` in the frame `caller`, or None."""
     module = sys.modules.get("torch.utils.data.dataloader")
     if module is None or caller.f_globals is not vars(module):
         return None

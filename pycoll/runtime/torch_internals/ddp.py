@@ -21,7 +21,7 @@ _callbacks: list[Callable[[Any], None]] = []
 
 
 def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
-    """The callback gets each DistributedDataParallel before its next forward pass."""
+    """Starts recording DistributedDataParallel models. The callback gets each one before its next forward pass."""
     _callbacks.extend(filter(None, [on_first_forward]))
     _patch()
 
@@ -29,20 +29,20 @@ def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
 @once
 def _patch() -> None:
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
-    plain = getattr(kind, "_pre_forward", None)
-    if plain is None:
+    original = getattr(kind, "_pre_forward", None)
+    if original is None:
         _warn()
         return
     is_compiling = torch.compiler.is_dynamo_compiling
 
-    @functools.wraps(plain)
-    def pre_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:
+    @functools.wraps(original)
+    def pre_forward(self: Any, /, *inputs: Any, **kwargs: Any) -> Any:
         # torch.compile breaks its graph at DDP's C++ reducer, and then runs this function uncompiled.
         if not is_compiling() and id(self) not in _models:
             _models[id(self)] = self
             for callback in _callbacks:
                 callback(self)
-        return plain(self, *inputs, **named)
+        return original(self, *inputs, **kwargs)
 
     kind._pre_forward = not_compiled(pre_forward) if frame_skipper() else torch._disable_dynamo(pre_forward)
 
@@ -56,7 +56,8 @@ def averages_any(model: Any, parameters: list[torch.Tensor]) -> bool:
 
 
 def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
-    """Each DistributedDataParallel that has run a forward pass, and averages the gradients of some of these."""
+    """Returns each DistributedDataParallel that has run a forward pass and averages the gradients of some of
+    `parameters`."""
     models = [ref() for ref in _models.valuerefs()]  # This is a copy, so other threads may add models meanwhile.
     return [model for model in models if model is not None and averages_any(model, parameters)]
 

@@ -23,21 +23,22 @@ _KEEP_BUCKETS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_name
 
 
 class _Route:
-    """DDP takes one hook for good. This one passes buckets on, so that a script can still register its own later."""
+    """A replaceable communication hook. DDP accepts only one hook, ever, so this one forwards buckets, and a script can
+    still register its own later."""
 
     def __init__(self, hook: Any, model: Any, watch: UseWatch) -> None:
         self.hook = hook  # It takes a bucket, and returns a future.
         self.model, self.watch = weakref.ref(model), watch
 
 
-def _pass_on(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+def _forward_bucket(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     if (model := route.model()) is not None:  # Only a bucket shows that DDP averages: a script may stay in no_sync().
         route.watch.note_model(model, model._module_parameters)
     return route.hook(bucket)
 
 
 def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
-    """To be called once. Raises where it cannot take hold, and then leaves DDP as it is.
+    """Patches DistributedDataParallel. Call it once. If that is not possible, it raises and leaves DDP as it is.
 
     load: returns the module pycoll.torch.ddp.default_hook, which `import torch` is not to wait for.
     """
@@ -50,7 +51,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     # The models whose bucket size is pycoll's, with their own options and the parameters that they average.
     resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], torch.nn.Module]] = weakref.WeakKeyDictionary()
 
-    def stays(model: Any, obstacle: str) -> None:
+    def report_unchanged(model: Any, obstacle: str) -> None:
         watch.note_model(model, model._module_parameters)
         option.say_of_model("DistributedDataParallel", [model.process_group], f"stays as it is, since {obstacle}")
 
@@ -58,9 +59,9 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group)):
             route = _Route(load().DefaultHook(model.process_group, option, connections), model, watch)
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
-                register_in_reducer(model.reducer, route, _pass_on)
+                register_in_reducer(model.reducer, route, _forward_bucket)
                 return route
-        stays(model, obstacle or _OWN_HOOK)
+        report_unchanged(model, obstacle or _OWN_HOOK)
         return None
 
     def add_route(model: Any) -> None:
@@ -70,21 +71,22 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             route.hook = load().DefaultHook(model.process_group, option, connections)
 
     @functools.wraps(construct)
-    def construct_with_buckets(self: Any, *given: Any, **named: Any) -> None:
-        arguments = signature.bind_partial(self, *given, **named).arguments
+    def construct_with_buckets(self: Any, *args: Any, **kwargs: Any) -> None:
+        arguments = signature.bind_partial(self, *args, **kwargs).arguments
         size = None
         if _leaves_buckets_open(arguments) and isinstance(group := _group_of(arguments), dist.ProcessGroup):
             trained = [parameter for parameter in arguments["module"].parameters() if parameter.requires_grad]
             may_measure = arguments.get("init_sync", True)  # Only then is construction collective.
-            size = named["bucket_cap_mb"] = load().bucket_mib(group, option, trained, may_measure=may_measure)
-        construct(self, *given, **named)
+            size = kwargs["bucket_cap_mb"] = load().bucket_mib(group, option, trained, may_measure=may_measure)
+        construct(self, *args, **kwargs)
         if size:  # The reducer has its size by now, and torch.compile would cut its graphs by this attribute.
             self.bucket_bytes_cap = _DEFAULT_BUCKET_BYTES
             options = {name: value for name, value in arguments.items() if isinstance(value, bool | int)}
             resized[self] = options, _averaged_parameters(self)
 
     def restore_buckets(model: Any) -> None:
-        """A script's own hook is to get the buckets that it has without the option. A reducer cannot be resized."""
+        """Rebuilds the reducer, which cannot be resized, so that a script's own hook gets the buckets that it would
+        have without the option."""
         plain, (options, averaged) = object.__new__(kind), resized.pop(model)
         options |= {"init_sync": False, "static_graph": model.static_graph}
         with torch.inference_mode(False), _requiring_grad(averaged):
@@ -93,16 +95,16 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         vars(model).update({name: vars(plain)[name] for name in names})
 
     @functools.wraps(pre_forward)
-    def hook_and_forward(self: Any, /, *inputs: Any, **named: Any) -> Any:
+    def hook_and_forward(self: Any, /, *inputs: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_dynamo_compiling() and torch.is_grad_enabled():
             add_route(self)
-        return pre_forward(self, *inputs, **named)
+        return pre_forward(self, *inputs, **kwargs)
 
     @functools.wraps(make_join_hook)
-    def join_hook(self: Any, **named: Any) -> Any:
+    def join_hook(self: Any, **kwargs: Any) -> Any:
         add_route(self)  # A rank without any input runs no forward pass, but answers the others' buckets.
         watch_joins()
-        return make_join_hook(self, **named)
+        return make_join_hook(self, **kwargs)
 
     @once
     def watch_joins() -> None:
@@ -125,10 +127,10 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             return register(self, state, hook)
         self._check_comm_hook(hook)
         route.hook, routes[self] = functools.partial(hook, state), None
-        return stays(self, _OWN_HOOK)
+        return report_unchanged(self, _OWN_HOOK)
 
     def broadcast_state(process_group: Any, tensors: list[torch.Tensor], buffer_size: int, src: int = 0) -> None:
-        """torch sends a model's weights and buffers by this function, and nothing else."""
+        """Replaces dist._broadcast_coalesced, which torch uses for a model's weights and buffers and nothing else."""
         if torch.compiler.is_dynamo_compiling() or not tensors:
             return broadcast(process_group, tensors, buffer_size, src)
         load().broadcast_state(process_group, tensors, lambda some: broadcast(process_group, some, buffer_size, src))
@@ -140,7 +142,8 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
 
 
 def _averaged_parameters(model: Any) -> torch.nn.Module:
-    """A module of the parameters that a new DDP averages. It keeps them, whatever the script later does to its own."""
+    """Returns a module of the parameters that a new DDP averages. It keeps them, whatever the script later does to its
+    own."""
     averaged, module = set(model._build_params_for_reducer()[0]), torch.nn.Module()
     module._parameters.update((name, each) for name, each in model.module.named_parameters() if each in averaged)
     return module
@@ -148,7 +151,7 @@ def _averaged_parameters(model: Any) -> torch.nn.Module:
 
 @contextmanager
 def _requiring_grad(module: torch.nn.Module) -> Iterator[None]:
-    """DDP's constructor would leave out the parameters that are frozen for now."""
+    """Makes all parameters require gradients within the block, since DDP's constructor would leave out frozen ones."""
     frozen = [parameter for parameter in module.parameters() if not parameter.requires_grad]
     module.requires_grad_()
     try:

@@ -15,7 +15,8 @@ from . import warn_unsupported
 
 @functools.cache
 def frame_skipper(callees: str = "SKIP") -> Callable[[Any], object] | None:
-    """The function that makes Dynamo skip a code object, if this torch has one. callees: Dynamo's action for them."""
+    """Returns the function that makes Dynamo skip a code object, if this torch has one. callees: Dynamo's action for
+    the functions that the code calls."""
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, getattr(frames._FrameAction, callees))
@@ -26,7 +27,8 @@ def frame_skipper(callees: str = "SKIP") -> Callable[[Any], object] | None:
 
 
 def not_compiled[Function: Callable[..., Any]](function: Function) -> Function:
-    """Neither the function nor what it calls starts a compilation. Dynamo may still inline it into its caller."""
+    """Marks a function so that neither it nor its callees start a compilation. Dynamo may still inline it into its
+    caller."""
     if skip := frame_skipper():
         skip(function.__code__)
     else:
@@ -35,13 +37,13 @@ def not_compiled[Function: Callable[..., Any]](function: Function) -> Function:
 
 
 def not_traced[Function: Callable[..., Any]](function: Function) -> Function:
-    """As not_compiled, and a call of the function is a graph break, as that of a method in C++ is."""
+    """Marks a function like not_compiled, and also makes a call of it a graph break, as a call of a C++ method is."""
     vars(function)["_torchdynamo_disable"] = True
     return not_compiled(function)
 
 
 def compiles_callees[Function: Callable[..., Any]](function: Function) -> Function:
-    """As not_traced, but torch.compile still compiles what the function calls, unless that is marked too."""
+    """Marks a function like not_traced, but torch.compile still compiles its callees, unless they are marked too."""
     vars(function)["_torchdynamo_disable"] = True
     if skip := frame_skipper("DEFAULT"):
         skip(function.__code__)
@@ -49,7 +51,8 @@ def compiles_callees[Function: Callable[..., Any]](function: Function) -> Functi
 
 
 def on_methods[Class: type](mark: Callable[[Any], object]) -> Callable[[Class], Class]:
-    """A class decorator that applies one of the two above to the class's own methods and properties."""
+    """Returns a class decorator that applies `mark`, such as not_compiled, to the class's own methods and
+    properties."""
 
     def decorate(kind: Class) -> Class:
         for member in vars(kind).values():

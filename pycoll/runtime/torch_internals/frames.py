@@ -1,4 +1,4 @@
-"""What torch does not tell a backend, read from its stack frames."""
+"""Reads from torch's stack frames what torch does not tell a backend."""
 
 import sys
 from types import FrameType
@@ -7,21 +7,24 @@ from torch.distributed import distributed_c10d as c10d
 
 from . import warn_unsupported
 
-_OF_TORCH = vars(c10d)
+_C10D_GLOBALS = vars(c10d)
 
 
 def torch_caller(depth: int) -> str:
-    """The function of torch.distributed that is so many frames above the caller; "" if that frame is another's."""
+    """Returns the name of the torch.distributed function `depth` frames above the caller; "" if that frame is not
+    torch's."""
     try:
         frame = sys._getframe(depth + 1)
-    except ValueError:  # A thread of C++ has called.
+    except ValueError:  # The caller is a C++ thread.
         return ""
-    return frame.f_code.co_name if frame.f_globals is _OF_TORCH else ""
+    return frame.f_code.co_name if frame.f_globals is _C10D_GLOBALS else ""
 
 
 def _destroying_frame() -> FrameType | None:
     frame = sys._getframe().f_back
-    while frame is not None and not (frame.f_globals is _OF_TORCH and frame.f_code.co_name == "destroy_process_group"):
+    while frame is not None and not (
+        frame.f_globals is _C10D_GLOBALS and frame.f_code.co_name == "destroy_process_group"
+    ):
         frame = frame.f_back
     return frame
 
@@ -51,15 +54,16 @@ def called_by_flight_recorder() -> bool:
 
 
 def messages_in_batch() -> int:
-    """The length of the list that torch's batch_isend_irecv() is posting on this thread, or 0 outside that call."""
+    """Returns the length of the list that torch's batch_isend_irecv() is posting on this thread, or 0 outside that
+    call."""
     frame = sys._getframe().f_back
-    while frame is not None and not (frame.f_globals is _OF_TORCH and frame.f_code.co_name == "batch_isend_irecv"):
+    while frame is not None and not (frame.f_globals is _C10D_GLOBALS and frame.f_code.co_name == "batch_isend_irecv"):
         frame = frame.f_back
     return len(frame.f_locals[frame.f_code.co_varnames[0]]) if frame is not None else 0
 
 
 def named_backends() -> dict[str, str]:
-    """The backends of the group that is being made, by kind of device."""
+    """Returns the backends of the group that is being created, by device type."""
     frame = sys._getframe().f_back
     while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
         frame = frame.f_back

@@ -1,4 +1,4 @@
-"""What FSDP2 does not tell its custom collectives or an optimizer."""
+"""Reads from FSDP2's internals what it does not tell its custom collectives or an optimizer."""
 
 import sys
 from typing import Any
@@ -7,7 +7,7 @@ from . import warn_unsupported
 
 
 def reduced_parameters() -> list[Any] | None:
-    """Called in a reduction of gradients: the FSDPParams in its buffer, which omits those without a gradient."""
+    """Returns the FSDPParams in the buffer of the running gradient reduction, which omits those without a gradient."""
     frame = sys._getframe().f_back
     while frame is not None and "reduce_scatter_comm" not in frame.f_code.co_varnames:
         frame = frame.f_back
@@ -28,12 +28,12 @@ def set_mesh(tensor: Any, mesh: Any) -> None:
 
 
 def sharded_shapes() -> list[Any]:
-    """The original shape of each parameter that fully_shard has replaced in this process."""
+    """Returns the original shape of each parameter that fully_shard has replaced in this process."""
     return [shape for _, _, shape in _sharded_parameters()]
 
 
 def modules_of(parameters: list[Any]) -> list[Any]:
-    """The modules whose fully_shard has made any of these parameters."""
+    """Returns the modules whose fully_shard has created any of these parameters."""
     wanted = set(map(id, parameters))
     return list(dict.fromkeys(module for module, parameter, _ in _sharded_parameters() if id(parameter) in wanted))
 
@@ -50,7 +50,7 @@ def holds_back_gradients(model: Any) -> bool:
 
 
 def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
-    """The module, the DTensor and the original shape of each."""
+    """Returns the module, the DTensor and the original shape of each parameter that fully_shard has replaced."""
     if "torch.distributed.fsdp._fully_shard" not in sys.modules:
         return []
     try:
@@ -66,6 +66,6 @@ def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
 
 
 def param_groups_of(state: Any) -> list[Any]:
-    """The FSDPParamGroups of one call of fully_shard. A module without parameters has none."""
+    """Returns the FSDPParamGroups of one call of fully_shard. A module without parameters has none."""
     groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
     return [group for group in groups if group is not None]

@@ -19,7 +19,7 @@ _MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
 
 
 def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
-    """To be called once. load: returns the module pycoll.torch.fsdp.default_fsdp.
+    """Patches FSDP2's backward pass. Call it once. load: returns the module pycoll.torch.fsdp.default_fsdp.
 
     A model is set up in a pass in which all its ranks meet, since one replica may run other passes by itself. A
     pipeline's schedule runs every backward pass without synchronization, and then calls post_backward() to reduce.
@@ -44,21 +44,21 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
     @once
     def patch(module: Any) -> None:
         try:
-            plain_pre, plain_post = module.FSDPState._pre_backward, module.FSDPParamGroup.post_backward
+            original_pre, original_post = module.FSDPState._pre_backward, module.FSDPParamGroup.post_backward
         except AttributeError:
             return warn_unsupported("detect FSDP2's backward pass", "PYCOLL_CODEC does not compress its gradients")
 
-        @functools.wraps(plain_pre)
-        def pre_backward(self: Any, *given: Any) -> Any:
+        @functools.wraps(original_pre)
+        def pre_backward(self: Any, *args: Any) -> Any:
             if not self._state_ctx.post_backward_final_callback_queued:  # The first module of a pass queues it.
                 begin_pass(self._state_ctx.all_states[0])
-            return plain_pre(self, *given)
+            return original_pre(self, *args)
 
-        @functools.wraps(plain_post)
-        def post_backward(self: Any, *given: Any) -> Any:
+        @functools.wraps(original_post)
+        def post_backward(self: Any, *args: Any) -> Any:
             if _meets_all_ranks(self) and (root := deferred.get(id(self.comm_ctx))):
                 begin_pass(root)
-            return plain_post(self, *given)
+            return original_post(self, *args)
 
         module.FSDPState._pre_backward = not_traced(pre_backward)
         module.FSDPParamGroup.post_backward = not_traced(post_backward)

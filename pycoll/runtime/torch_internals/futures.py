@@ -12,7 +12,8 @@ from ...errors import Error
 
 
 def refuse_waits(is_fork: Callable[[], bool]) -> None:
-    """While is_fork(), wait() raises Error for any future that is not done: torch does not tell which follow ours."""
+    """Makes wait() raise Error for any unfinished future while is_fork(). torch does not tell which futures depend on
+    ours."""
     future: Any = torch._C.Future
     wait = future.wait
 

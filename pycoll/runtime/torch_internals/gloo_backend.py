@@ -1,4 +1,5 @@
-"""What group._get_backend() returns. torch and frameworks look for a timeout only in NCCL's and Gloo's classes."""
+"""The object that group._get_backend() returns. torch and frameworks look for a timeout only in NCCL's and Gloo's
+classes."""
 
 from datetime import timedelta
 from typing import Any
@@ -10,7 +11,7 @@ from .dynamo import not_compiled, on_methods
 
 @on_methods(not_compiled)
 class BackendView:
-    """A group as its own backend, which passes for a ProcessGroupGloo."""
+    """A view of a group as its own backend, which passes isinstance() checks for ProcessGroupGloo."""
 
     def __init__(self, group: Any) -> None:
         self._group = group

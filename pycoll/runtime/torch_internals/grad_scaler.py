@@ -27,9 +27,9 @@ class _Pass:
         pass
 
 
-# By autograd's number of the pass, and by thread for the passes that reentrant checkpointing nests in it.
+# The running passes by autograd's task id, and by thread for those that reentrant checkpointing nests in them.
 _passes: weakref.WeakValueDictionary[tuple[str, int], _Pass] = weakref.WeakValueDictionary()
-# By scaler, until its update(): the optimizers that its step() was given.
+# For each scaler, the optimizers that its step() was given since its last update().
 iterations: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 _task_id: Callable[[], int] = getattr(torch._C, "_current_graph_task_id", lambda: -1)
 
@@ -39,29 +39,31 @@ def in_backward_pass() -> bool:
 
 
 def scaler_of_pass() -> Any:
-    """The scaler that has scaled the loss of the running backward pass, or None."""
+    """Returns the scaler that has scaled the loss of the running backward pass, or None."""
     found = _passes.get(("task", _task_id())) or _passes.get(("thread", threading.get_ident()))
     return found.scaler if found else None
 
 
 def scale_on_gpu(scaler: Any) -> torch.Tensor | None:
-    """The scale, if it is on a GPU, where get_scale() would wait for it. update() overwrites this tensor."""
+    """Returns the scale tensor if it is on a GPU, where get_scale() would wait for it. update() overwrites this
+    tensor."""
     scale = getattr(scaler, "_scale", None)
     return scale if isinstance(scale, torch.Tensor) and scale.is_cuda else None
 
 
 def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
-    """From now on `prepare` is called with the parameters whose gradients unscale_() or step() is about to check."""
+    """Patches GradScaler to call `prepare` with the parameters whose gradients unscale_() or step() is about to
+    check."""
     kind = torch.amp.GradScaler
-    plain = getattr(kind, "unscale_", None)
-    if plain is None:
+    original = getattr(kind, "unscale_", None)
+    if original is None:
         raise unsupported("patch GradScaler.unscale_", "ranks would skip different steps")
 
-    @functools.wraps(plain)
+    @functools.wraps(original)
     def unscale_(self: Any, optimizer: Any) -> None:
         if self.is_enabled():
             prepare([parameter for group in optimizer.param_groups for parameter in group["params"]])
-        plain(self, optimizer)
+        original(self, optimizer)
 
     kind.unscale_ = unscale_
 
@@ -73,22 +75,22 @@ def watch_scalers() -> None:
     has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
     if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
         raise unsupported("patch GradScaler", "residuals would miss changes of the loss scale")
-    plain_scale, plain_step, plain_update = kind.scale, kind.step, kind.update
+    original_scale, original_step, original_update = kind.scale, kind.step, kind.update
 
-    @functools.wraps(plain_scale)
+    @functools.wraps(original_scale)
     def scale(self: Any, outputs: Any) -> Any:
-        scaled = plain_scale(self, outputs)
+        scaled = original_scale(self, outputs)
         return _marked(self, scaled) if self.is_enabled() else scaled
 
-    @functools.wraps(plain_step)
+    @functools.wraps(original_step)
     def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         iterations.get(self, []).append(optimizer)
-        return plain_step(self, optimizer, *args, **kwargs)
+        return original_step(self, optimizer, *args, **kwargs)
 
-    @functools.wraps(plain_update)
+    @functools.wraps(original_update)
     def update(self: Any, *args: Any, **kwargs: Any) -> Any:
         iterations.pop(self, []).clear()  # An optimizer is not to be kept alive by its own LossScaling.
-        return plain_update(self, *args, **kwargs)
+        return original_update(self, *args, **kwargs)
 
     kind.scale, kind.step, kind.update = scale, step, update
 
@@ -103,6 +105,6 @@ def _marked(scaler: Any, scaled: Any) -> Any:
 
 
 def _begin_pass(scaler: Any) -> None:
-    this = _Pass(scaler)
-    torch.autograd.Variable._execution_engine.queue_callback(this)
-    _passes["task", _task_id()] = _passes["thread", threading.get_ident()] = this
+    backward_pass = _Pass(scaler)
+    torch.autograd.Variable._execution_engine.queue_callback(backward_pass)
+    _passes["task", _task_id()] = _passes["thread", threading.get_ident()] = backward_pass

@@ -10,9 +10,9 @@ _searching = threading.Lock()  # Ranks may be threads, and one must not unfreeze
 
 
 def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
-    """All instances of the class, also those that only wait to be collected.
+    """Returns all instances of the class, including those that only wait to be collected.
 
-    older: objects that they refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
+    older: objects that the instances refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
     """
     older = list(older)
     with _searching:
@@ -25,7 +25,8 @@ def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
 
 
 def _visible(kinds: tuple[type, ...]) -> list[Any]:
-    """It runs in one call of C code, since a thread that is filling a tuple fails if another one refers to that."""
+    """Returns the unfrozen instances of these classes. The scan runs in one call of C code, since a thread that is
+    filling a tuple fails if another thread refers to that tuple."""
     types: set[type] = set(kinds)
     new = list(kinds)
     while new:

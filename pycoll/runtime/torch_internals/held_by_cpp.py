@@ -23,7 +23,7 @@ from ...errors import TransportError
 from .dynamo import not_compiled
 
 _TESTED = ("2.13.0", "2.16.0")  # Try a further release with tests/torch_backend/test_group_life.py.
-_PAUSE = 0.02  # seconds between two looks at what is kept
+_POLL_SECONDS = 0.02  # between two checks of the kept objects
 _LAST_SECONDS = 10.0  # that the exit waits for something to be freed
 
 _kept: dict[int, Any] = {}  # by id
@@ -31,9 +31,10 @@ _watching: dict[int, threading.Lock] = {}  # by process; held while its thread r
 _is_exiting = False
 
 
-def _references(thing: Any) -> int:
-    """pybind11 has the C++ object's address behind Python's header, and c10 has its count behind the vtable pointer."""
-    address = ctypes.c_size_t.from_address(id(thing) + object.__basicsize__).value
+def _cpp_refcount(instance: Any) -> int:
+    """Reads c10's reference count of an object. pybind11 stores the C++ object's address after Python's header, and c10
+    stores the count after the vtable pointer."""
+    address = ctypes.c_size_t.from_address(id(instance) + object.__basicsize__).value
     return ctypes.c_uint32.from_address(address + ctypes.sizeof(ctypes.c_void_p)).value
 
 
@@ -42,21 +43,21 @@ def can_count() -> bool:
     """Whether the count may be read, and is where it is expected."""
     if torch.__version__.partition("+")[0] not in _TESTED:
         return False
-    for thing in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):
-        alone, _boxed = _references(thing), thing.boxed()
-        if (alone, _references(thing)) != (1, 2):
+    for instance in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):
+        alone, _boxed = _cpp_refcount(instance), instance.boxed()
+        if (alone, _cpp_refcount(instance)) != (1, 2):
             return False
     return True
 
 
-def keep(thing: dist.Work | dist.ProcessGroup) -> None:
-    """Holds it until no C++ does, which may be at once. Without the count, that is until the process ends."""
+def keep(instance: dist.Work | dist.ProcessGroup) -> None:
+    """Keeps the object alive until C++ no longer holds it; until the process ends if the count cannot be read."""
     if not can_count():
-        _kept[id(thing)] = thing
-    elif _references(thing) == 1:
-        _kept.pop(id(thing), None)
+        _kept[id(instance)] = instance
+    elif _cpp_refcount(instance) == 1:
+        _kept.pop(id(instance), None)
     else:
-        _kept[id(thing)] = thing
+        _kept[id(instance)] = instance
         lock = _watching.setdefault(os.getpid(), threading.Lock())
         if lock.acquire(blocking=False):
             with suppress(TransportError):  # Without a thread, all is kept until the process ends.
@@ -64,7 +65,8 @@ def keep(thing: dist.Work | dist.ProcessGroup) -> None:
 
 
 def keep_work_of_join() -> None:
-    """Under join(), DDP gives its reducer the Work that counts the ranks with inputs, and drops it before the wait."""
+    """Patches DDP's reducer to keep alive the Work that counts the ranks with inputs. Under join(), DDP passes it to
+    the reducer, and drops it before the wait."""
     reducer: Any = dist.Reducer
     give = reducer._set_forward_pass_work_handle
     works: weakref.WeakKeyDictionary[Any, dist.Work] = weakref.WeakKeyDictionary()
@@ -78,7 +80,7 @@ def keep_work_of_join() -> None:
 
 def _watch(lock: threading.Lock) -> None:
     while True:
-        time.sleep(_PAUSE)
+        time.sleep(_POLL_SECONDS)
         for key in list(_kept):
             _release(key)
         lock.release()  # It is released first, so that whoever adds something now starts a thread or is seen here.
@@ -88,7 +90,8 @@ def _watch(lock: threading.Lock) -> None:
 
 @atexit.register
 def _stop_watching() -> None:
-    """torch's destructors release the GIL, and abort the process if their thread wants it back during finalization."""
+    """Stops the polling thread at exit. torch's destructors release the GIL, and abort the process if their thread
+    wants it back during finalization."""
     global _is_exiting
     _is_exiting = True
     _watching.setdefault(os.getpid(), threading.Lock()).acquire(timeout=_LAST_SECONDS)  # No further thread starts.
@@ -96,6 +99,6 @@ def _stop_watching() -> None:
 
 def _release(key: int) -> None:
     # It is taken out before it is counted, so that a concurrent keep() is never undone.
-    thing = _kept.pop(key, None)
-    if thing is not None and _references(thing) > 1:
-        _kept[key] = thing
+    instance = _kept.pop(key, None)
+    if instance is not None and _cpp_refcount(instance) > 1:
+        _kept[key] = instance

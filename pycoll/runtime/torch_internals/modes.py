@@ -11,7 +11,8 @@ from torch.utils import _python_dispatch
 _C = torch._C
 _modes, _is_tracing = _C._len_torch_dispatch_stack, _C._is_tracing
 _any_thread_has_mode = functools.partial(getattr, _python_dispatch, "_is_in_torch_dispatch_mode")
-#: All return false if no mode, tracer or profiler looks at this thread. Every short call asks, so none is in Python.
+#: All of these return false if no mode, tracer or profiler observes this thread. None is written in Python, since every
+#: short call checks them.
 OBSERVERS = _modes, _any_thread_has_mode, _is_tracing, torch.autograd._profiler_enabled
 _NO_DISPATCH = torch.Tensor.__torch_dispatch__
 _ABOVE_KERNELS = (
@@ -43,26 +44,26 @@ def has_mode() -> bool:
 
 
 def handles_operators(tensor: torch.Tensor) -> bool:
-    """True of meta tensors, and of subclasses with a __torch_dispatch__."""
+    """Whether the tensor is a meta tensor, or of a subclass with a __torch_dispatch__."""
     return type(tensor).__torch_dispatch__ is not _NO_DISPATCH or tensor.is_meta
 
 
-def awaited(thing: Any) -> Any:
-    """Arguments with the plain tensor in place of each result of a functional collective, which is waited for."""
-    if isinstance(thing, (list, tuple)):
-        return [awaited(each) for each in thing]
-    return thing.trigger_wait() if type(thing).__name__ == "AsyncCollectiveTensor" else thing
+def awaited(argument: Any) -> Any:
+    """Waits for the results of functional collectives among the arguments, and replaces each by its plain tensor."""
+    if isinstance(argument, (list, tuple)):
+        return [awaited(each) for each in argument]
+    return argument.trigger_wait() if type(argument).__name__ == "AsyncCollectiveTensor" else argument
 
 
 def unobserved(function: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls it as a kernel in C++ runs: no mode, subclass or autograd sees its operators, and it may write to inference
-    tensors."""
+    """Calls `function` as if it were a C++ kernel: no mode, subclass or autograd sees its operators, and it may write
+    to inference tensors."""
     with _C.DisableTorchFunction(), _C._ExcludeDispatchKeyGuard(_HIDDEN):
         return function(*arguments)
 
 
 def copy_by_subclass(to: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
-    """to.copy_(source) inside unobserved(), where one of the two handles its own operators. Returns `to`."""
+    """Runs to.copy_(source) inside unobserved(), where one of the two handles its own operators. Returns `to`."""
     keys = _C.DispatchKey
     with (
         _python_dispatch._disable_current_modes(),
@@ -74,7 +75,7 @@ def copy_by_subclass(to: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
 
 
 def is_ordinary(tensors: Sequence[Any]) -> bool:
-    """True if operators on these tensors run as they are written, unseen."""
+    """Whether operators on these tensors run as written, with no mode, subclass or autocast involved."""
     if has_mode() or _C._has_torch_function(tensors) or _C._is_any_autocast_enabled():
         return False
     return not any(map(handles_operators, tensors))

@@ -21,17 +21,17 @@ _STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 
 
 def add_hook(hooks: Any, hook: Callable[..., None]) -> None:
-    """Puts it first in GLOBAL_HOOKS or in one of a module's dicts of forward hooks."""
+    """Puts a hook first in GLOBAL_HOOKS or in one of a module's dicts of forward hooks."""
     _put_first(hooks, hook)
     if hooks is GLOBAL_HOOKS:
         _exempt_from_warning()
     else:
-        hooks.__reduce_ex__ = lambda protocol: _of_program(hooks).__reduce_ex__(protocol)
+        hooks.__reduce_ex__ = lambda protocol: _program_hooks(hooks).__reduce_ex__(protocol)
         hooks.values = functools.partial(_values, hooks)
 
 
 def add_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
-    """Calls it before the module's state is saved or loaded, and before the module is copied or pickled."""
+    """Registers a hook that runs before the module's state is saved or loaded, and before it is copied or pickled."""
     for name in _STATE_HOOKS:
         _put_first(hooks := getattr(module, name), hook)
         hooks.__reduce_ex__ = functools.partial(_call_and_reduce, hooks)
@@ -45,51 +45,52 @@ def remove_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> Non
 
 @not_compiled
 def remove_hook(hooks: Any, hook: Callable[..., None]) -> None:
-    """Does nothing if it is not there."""
-    if hooks.pop(f"{_PREFIX}{id(hook)}", None) and (not hooks or len(_of_program(hooks)) == len(hooks)):
+    """Removes a hook from a dict of hooks, if it is there."""
+    if hooks.pop(f"{_PREFIX}{id(hook)}", None) and (not hooks or len(_program_hooks(hooks)) == len(hooks)):
         vars(hooks).clear()
 
 
 def has_gradient_hook(parameter: torch.Tensor) -> bool:
-    """Whether the script has given it a hook, by which it may change the gradient before that is averaged."""
+    """Whether the script has given the parameter a hook, which may change the gradient before it is averaged."""
     hooks = (parameter._backward_hooks or {}) | (parameter._post_accumulate_grad_hooks or {})
     modules = (getattr(getattr(hook, "func", hook), "__module__", None) or "" for hook in hooks.values())
     return not all(module.startswith("pycoll.") for module in modules)
 
 
 @not_compiled
-def _of_program(hooks: Any) -> OrderedDict[Any, Any]:
+def _program_hooks(hooks: Any) -> OrderedDict[Any, Any]:
     return OrderedDict(item for item in list(hooks.items()) if not str(item[0]).startswith(_PREFIX))
 
 
 def _put_first(hooks: Any, hook: Callable[..., None]) -> None:
-    """The script's own hooks may read the weights."""
+    """Inserts a hook before the script's own hooks, which may read the weights."""
     key = f"{_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
     hooks[key] = hook
     hooks.move_to_end(key, last=False)
 
 
 def _call_and_reduce(hooks: Any, protocol: int) -> Any:
-    of_program = _of_program(hooks)
-    for hook in [hook for key, hook in hooks.items() if key not in of_program]:
+    program_hooks = _program_hooks(hooks)
+    for hook in [hook for key, hook in hooks.items() if key not in program_hooks]:
         hook()
-    return of_program.__reduce_ex__(protocol)
+    return program_hooks.__reduce_ex__(protocol)
 
 
 @not_compiled
 def _values(hooks: Any) -> Any:
-    return _of_program(hooks).values()
+    return _program_hooks(hooks).values()
 
 
 @once
 def _exempt_from_warning() -> None:
-    """A compiled module warns that global hooks also run for its wrapper, which is what ours are there to find."""
+    """Hides pycoll's global hooks from a compiled module, which would warn that they also run for its wrapper. They are
+    meant to."""
     if original := getattr(torch.nn.modules.module, "_has_any_global_hook", None):
 
         @not_compiled
         @functools.wraps(original)
         def has_any_global_hook() -> Any:
             found = original()
-            return _of_program(found) if found is GLOBAL_HOOKS else found
+            return _program_hooks(found) if found is GLOBAL_HOOKS else found
 
         torch.nn.modules.module._has_any_global_hook = has_any_global_hook

@@ -47,12 +47,13 @@ class Dispatchable:
     """A process group that the kernels call."""
 
     def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
-        """Returns a Work. arguments: of the group's method, but for its options. options: their fields."""
+        """Runs an operator and returns its Work. arguments: those of the group's method, without its options. options:
+        the fields of those options."""
         raise NotImplementedError
 
 
 def register_kernels(operators: Sequence[str]) -> None:
-    """Idempotent."""
+    """Registers pycoll's kernels for these operators of torch.ops.c10d. Idempotent."""
     with _lock:
         if _libraries:
             return
@@ -62,13 +63,13 @@ def register_kernels(operators: Sequence[str]) -> None:
 
 
 def dispatch(group: Any, name: str, arguments: Sequence[Any], options: Any) -> dist.Work:
-    """Calls the operator as the method of a group in C++ does. arguments: of that method, but for its options."""
+    """Calls an operator as the method of a C++ group does. arguments: those of that method, without its options."""
     operator, parameters = _operator(name)
     outer, _caller.works = _caller.works, []
     try:
         with torch._C.DisableTorchFunction():
-            left = iter([torch.empty(1, dtype=torch.uint8, device="cpu")] if name == "barrier" else arguments)
-            result = operator(*(_argument(parameter, group, options, left) for parameter in parameters))
+            remaining = iter([torch.empty(1, dtype=torch.uint8, device="cpu")] if name == "barrier" else arguments)
+            result = operator(*(_argument(parameter, group, options, remaining) for parameter in parameters))
         return dist.Work.unbox(result[1] if isinstance(result, (tuple, list)) else result)
     finally:
         _caller.works = outer
@@ -80,7 +81,7 @@ def _operator(name: str) -> tuple[Any, list[str]]:
     return operator, [argument.name for argument in operator._schema.arguments]
 
 
-def _argument(parameter: str, group: Any, options: Any, left: Any) -> Any:
+def _argument(parameter: str, group: Any, options: Any, remaining: Any) -> Any:
     if parameter == "process_group":
         return group.boxed()
     if parameter == "reduce_op":
@@ -88,8 +89,8 @@ def _argument(parameter: str, group: Any, options: Any, left: Any) -> Any:
     if parameter == "timeout":
         return options.timeout // _MILLISECOND
     if parameter.endswith("split_sizes"):
-        return [int(size) for size in next(left)]
-    return getattr(options, _FIELDS[parameter]) if parameter in _FIELDS else next(left, None)
+        return [int(size) for size in next(remaining)]
+    return getattr(options, _FIELDS[parameter]) if parameter in _FIELDS else next(remaining, None)
 
 
 @not_compiled
@@ -118,7 +119,7 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
 
 
 def owned_by_cpp(work: dist.Work) -> dist.Work:
-    """C++ wraps the Work of a group in Python in one that keeps it alive, and passes on wait() and get_future()."""
+    """Returns a C++ Work that keeps the Python one alive, and forwards wait() and get_future() to it."""
     return dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
 
 
@@ -132,7 +133,8 @@ class _Holder(dist.ProcessGroup):
 
 
 class _Boxer(dist.ProcessGroup):
-    """Only C++ can box a ReduceOp. It does so for a call on this group, which the kernel ends by raising _Boxed."""
+    """A group that serves to box a ReduceOp, which only C++ can do. C++ boxes it for a call on this group, and the
+    kernel ends that call by raising _Boxed."""
 
 
 class _Boxed(Exception):

@@ -35,7 +35,7 @@ def _nested(code: Any) -> Iterator[CodeType]:
 
 
 def _code_in(file: str) -> list[CodeType]:
-    """All code in one of torch's files, which is not imported."""
+    """Returns all code objects in one of torch's files, without importing it."""
     return list(_nested(SourceFileLoader("probed", str(Path(torch.__file__).parent / file)).get_code("probed")))
 
 
@@ -55,7 +55,7 @@ class _Done(dist.Work):
 
 @contextmanager
 def _mock_world(**methods: Any) -> Iterator[Any]:
-    """A default group with these methods, as rank 0 of 2. Its `backends` are what named_backends() has found."""
+    """Yields a default group with these methods, as rank 0 of 2. Its `backends` are what named_backends() has found."""
     from .frames import named_backends
 
     def create(*_: Any) -> Any:
@@ -254,7 +254,8 @@ def _operators() -> None:
 
 
 def _functional() -> None:
-    """The kernels of torch/functional.py take these arguments, and pass other backends' calls to torch's kernel."""
+    """Checks what the kernels of torch/functional.py rely on: the operators' argument counts, and a kernel of torch's
+    to which they pass other backends' calls."""
     for name, count in (("all_gather_into_tensor_out", 4), ("batch_p2p_ops", 5)):
         if operator := getattr(torch.ops._c10d_functional, name, None):
             has_kernel = operator.default.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeExplicitAutograd)
@@ -312,7 +313,7 @@ PROBES: dict[str, Callable[[], None]] = {
 
 
 def failure_of(name: str) -> str:
-    """Why this probe fails; "" if it passes."""
+    """Runs a probe and returns why it fails; "" if it passes."""
     try:
         PROBES[name]()
     except Exception as error:  # A torch that has changed may raise anything.

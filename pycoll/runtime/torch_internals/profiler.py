@@ -10,17 +10,17 @@ from . import warn_unsupported
 
 
 def watch_profiles(on_end: Callable[[Any], None]) -> None:
-    """From now on the callback gets each profile that has ended."""
+    """Patches torch's profiler to call `on_end` with each profile that has ended."""
     kind: Any = torch.autograd.profiler.profile
-    plain = kind.__exit__
+    original = kind.__exit__
 
-    @functools.wraps(plain)
-    def leave(self: Any, *error: Any) -> Any:
-        result = plain(self, *error)
+    @functools.wraps(original)
+    def exit_and_report(self: Any, *error: Any) -> Any:
+        result = original(self, *error)
         if hasattr(self, "kineto_results"):
             on_end(self)
         elif getattr(self, "enabled", True):
             warn_unsupported("read the profiler's results", "timelines will lack torch's operators")
         return result
 
-    kind.__exit__ = leave
+    kind.__exit__ = exit_and_report

@@ -1,4 +1,4 @@
-"""Makes a process group behind a script's back.
+"""Creates a process group without affecting the names of the script's own groups.
 
 new_group() cannot: it takes its name from a count of the script's calls, or of the groups that a rank is in, and ranks
 may differ in both.
@@ -17,22 +17,23 @@ _MOST_SECONDS = 1e8  # torch's clocks count nanoseconds, and overflow with a tim
 
 
 def subgroup(group: Any, ranks: Sequence[int]) -> Any:
-    """The group of these ranks of `group`, with its backends and timeout. torch destroys it with the default group.
+    """Returns the group of these ranks of `group`, with its backends and timeout. torch destroys it with the default
+    group.
 
     The first call makes it, and is collective over `ranks`. Every rank of the job must get as many as the others, since
     torch hashes the number of a rank's groups into the names of split_group() and of use_local_synchronization.
     """
     members = [dist.get_global_rank(group, rank) for rank in ranks]
     name = f"{c10d._world.pg_names[group]}:{'-'.join(map(str, members))}"
-    for known, its_name in c10d._world.pg_names.items():
-        if its_name == name:
+    for known, known_name in c10d._world.pg_names.items():
+        if known_name == name:
             return known
     timeout = timedelta(seconds=min(timeout_of(group) or dist.default_pg_timeout.total_seconds(), _MOST_SECONDS))
     # With a bound device, torch would split the default group's NCCL communicator. That may deadlock while it is busy.
     world = c10d._get_default_group()
     device, world.bound_device_id = world.bound_device_id, None
     try:
-        made, _ = c10d._new_process_group_helper(
+        created, _ = c10d._new_process_group_helper(
             len(members),
             members.index(world.rank()),
             members,
@@ -43,5 +44,5 @@ def subgroup(group: Any, ranks: Sequence[int]) -> Any:
         )
     finally:
         world.bound_device_id = device
-    c10d._world.pg_group_ranks[made] = {member: rank for rank, member in enumerate(members)}
-    return made
+    c10d._world.pg_group_ranks[created] = {member: rank for rank, member in enumerate(members)}
+    return created

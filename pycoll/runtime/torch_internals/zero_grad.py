@@ -11,13 +11,13 @@ from .dynamo import not_traced
 
 @once
 def watch_zero_grad(note: Callable[[torch.nn.Module, bool], None]) -> None:
-    """From now on `note` follows each call, with the module and set_to_none."""
-    plain = torch.nn.Module.zero_grad
+    """Patches Module.zero_grad() to call `note` afterwards, with the module and set_to_none."""
+    original = torch.nn.Module.zero_grad
 
     @not_traced
-    @functools.wraps(plain)
+    @functools.wraps(original)
     def zero_grad(self: torch.nn.Module, set_to_none: bool = True) -> None:
-        plain(self, set_to_none)
+        original(self, set_to_none)
         note(self, set_to_none)
 
     torch.nn.Module.zero_grad = zero_grad  # type: ignore[method-assign]
