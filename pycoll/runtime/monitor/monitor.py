@@ -18,7 +18,7 @@ from ...base.logger import log
 from ...base.threads import start_thread
 from ...errors import TransportError
 from ..control.connection import Connection
-from ..control.server import PATIENCE, Inner, Listener, reply
+from ..control.server import PEER_TIMEOUT, Inner, Listener, reply
 from ..control.shared_port import SharedPort
 from ..control.sockets import bind_each, bind_local
 from ..security.key import Key
@@ -172,6 +172,6 @@ def _handle_security_request(caller: Any, request: str, body: bytes) -> None:
 
 def _serve_clock(caller: Connection) -> None:
     with closing(caller), suppress(OSError):
-        caller.send(b"", PATIENCE)
+        caller.send(b"", PEER_TIMEOUT)
         while clock.answer(caller.stream):
             pass
