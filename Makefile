@@ -156,7 +156,7 @@ endif
 extended-test: test-build ## the part of slow-test that CI runs: the rest of the core, and in depth what has changed since BASE
 	$(call run_tests,-R '$(EXTENDED_CPP)',extended and not campaign,--base=$(BASE))
 
-slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, tutorials, frameworks, whole trainings
+slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, the guide, frameworks, whole trainings
 	$(call run_tests,-R '$(EXTENDED_CPP)',(slow or extended) and not campaign)
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
@@ -213,7 +213,7 @@ bench: $(OPENMPI)/build $(OPENMPI)/demo $(MPICH)/setup ## every call in ordinary
 	.venv/bin/python bench/run.py ordinary --plot out/ordinary.png
 
 # These modules only have to be right, and compile in half the time without optimization.
-wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows the first tutorial
+wheel-test: build/core site ## a newcomer installs a wheel in a fresh environment, and follows docs/guide/start.md
 	rm -rf build/wheel
 	$(call PIP,.venv) wheel . --no-deps --no-build-isolation -w build/wheel -C build-dir=build/plain \
 	  -C cmake.define.PYCOLL_CORE="$(CURDIR)/build/cpp/libpycoll.so" -C cmake.define.PYCOLL_CUDA=OFF -C cmake.define.CMAKE_CXX_FLAGS_RELEASE=-O0

@@ -1,4 +1,4 @@
-"""How pycoll reaches a JAX program that does not import it. See docs/keras.md.
+"""How pycoll reaches a JAX program that does not import it. See docs/reference/keras.md.
 
 Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize() by an
 entry point. Neither imports anything until it is needed.

@@ -1,4 +1,4 @@
-"""Makes every process group that would be Gloo's one of pycoll's. See docs/torch.md.
+"""Makes every process group that would be Gloo's one of pycoll's. See docs/reference/torch.md.
 
 The groups go on calling themselves "gloo", which torch and frameworks read as "tensors are on the CPU". pycoll is
 imported with the first such group, so a process that makes none does not pay for it.

@@ -2,7 +2,7 @@
 
     pycoll run -n 3 examples/federated_keras.py --save digits.keras
 
-`pycoll federate serve` and `pycoll federate join` deploy the same script (docs/federated-deployment.md).
+`pycoll federate serve` and `pycoll federate join` deploy the same script (docs/systems/federated-deployment.md).
 """
 
 import argparse

@@ -8,7 +8,7 @@
 
 Needs transformers and peft, and dp-accounting for --noise. The model comes from the Hugging Face hub (350 MB), or from
 the folder that --model names. Without files, each party has one of Python's help topics. The defaults suit a CPU; for
-real work, raise --sequences, --context and --rounds. docs/federated-models.md has results.
+real work, raise --sequences, --context and --rounds. docs/performance/overheads.md has results.
 """
 
 import argparse

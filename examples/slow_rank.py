@@ -1,4 +1,4 @@
-"""A job to look at: trains a small model, and one rank is slow to load its data. See docs/tracing.md.
+"""A job to look at: trains a small model, and one rank is slow to load its data. See docs/reference/tracing.md.
 
 pycoll run -n 4 --timeline out/timeline.json.gz examples/slow_rank.py
 pycoll timeline summary out/timeline.json.gz

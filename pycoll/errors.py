@@ -1,4 +1,7 @@
-"""pycoll's exceptions: one class for each kind of failure, one sentence for each message. See docs/errors.md."""
+"""pycoll's exceptions: one class for each kind of failure, one sentence for each message.
+
+See docs/reference/errors.md.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -43,7 +46,7 @@ class Timeout(Error, TimeoutError):
 
 class PartitionLost(Error):
     """This rank is in a network partition with too few ranks. The others may continue, but this rank must not. See
-    docs/failure-detection.md."""
+    docs/reference/failures.md."""
 
 
 class TransportError(Error):

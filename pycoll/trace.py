@@ -1,4 +1,4 @@
-"""Job monitoring: marking steps, recording custom values, and exporting metrics. See docs/tracing.md.
+"""Job monitoring: marking steps, recording custom values, and exporting metrics. See docs/reference/tracing.md.
 
 Events, metrics, timelines and flight records themselves come from a :class:`pycoll.Communicator`.
 """

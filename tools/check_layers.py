@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Who may include whom in csrc/: the layers of docs/architecture.md, checked.
+"""Who may include whom in csrc/: the layers of docs/internals/architecture.md, checked.
 
 Prints one line for each include that breaks a rule and exits with 1 if there is any.
 """

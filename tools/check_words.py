@@ -2,7 +2,7 @@
 """One word for one thing: names in the sources that use a word which this project has another one for.
 
 Looks at names of files, classes, functions and variables, not at comments or texts. Prints one line for each and exits
-with 1 if there is any. The words are those of docs/architecture.md.
+with 1 if there is any. The words are those of docs/internals/architecture.md.
 """
 
 import functools

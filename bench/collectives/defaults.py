@@ -1,4 +1,4 @@
-"""The table of default algorithms in docs/algorithms.md, from the planner that chooses them."""
+"""The table of default algorithms in docs/reference/algorithms.md, from the planner that chooses them."""
 
 from pycoll import _core
 from pycoll.runtime.environment.link_speed import LinkSpeed

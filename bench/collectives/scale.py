@@ -4,7 +4,7 @@
     python bench/run.py scale pycoll-tcp:64,256 gloo:64
     python bench/run.py scale pycoll-secure:256  # counts connections, and admits the last rank later
 
-Each rank is a process with NumPy. pycoll's may have 1,024 descriptors, soft and hard. docs/scale.md has the method.
+Each rank is a process with NumPy. pycoll's may have 1,024 descriptors, soft and hard.
 The exit code is 1 if a target is missed or a run of pycoll fails.
 """
 
@@ -47,7 +47,7 @@ MPI_OPTIONS = {
 }
 DESCRIPTORS = 1024
 SECURE = "pycoll-secure"
-PER_DOUBLING = 8  # connections of a rank, as in docs/networks.md
+PER_DOUBLING = 8  # connections of a rank, as in docs/reference/launching.md
 
 
 def main() -> None:

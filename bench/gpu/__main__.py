@@ -5,7 +5,7 @@
 
 Both files are rewritten after each result, so an interrupted run keeps what it measured. A step that lacks something,
 such as torch, is skipped. Assumptions that fail ("false beliefs") are listed first, and do not stop the run.
-The exit code is 1 if a step or an assumption fails. See docs/gpu.md.
+The exit code is 1 if a step or an assumption fails. See docs/reference/gpu.md.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """A training step of GPT-2 small's shape under DDP on one GPU: without a codec, with torch's hooks, and with pycoll's.
 
 One rank sends nothing, so this shows what each codec costs the GPU and its host. A rank of a larger job encodes as many
-elements, and decodes up to twice as many. docs/gpu.md says from which link rate that cost pays.
+elements, and decodes up to twice as many. docs/reference/gpu.md says from which link rate that cost pays.
 """
 
 import tempfile

@@ -4,7 +4,7 @@
 
 Each contestant gets ranks of its own, forked from this process after its imports, and makes a few steps of fused AdamW
 with clipping. The figure is the peak resident memory of the largest rank, which counts a shared page in every rank that
-has touched it. Its limit is Gloo's peak in the same loop, plus the state that docs/language-models.md states.
+has touched it. Its limit is Gloo's peak in the same loop, plus the state that docs/reference/torch.md states.
 """
 
 import argparse

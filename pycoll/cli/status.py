@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from ..errors import InvalidArgument
-from ..runtime.environment.rank_state import join_addresses, member_of, said
+from ..runtime.environment.rank_state import join_addresses, member_of, recorded_state
 from .run.history import read
 from .run.members import states
 from .top.job import running_jobs
@@ -50,7 +50,7 @@ def describe(folder: Path) -> str:
     view = _view_of_last_second(folder)
     rows = {row["rank"]: row for row in view.get("ranks", ()) if "shares" in row}
     for rank, state in sorted(running.items()):
-        activity = "is stopped" if state == _STOPPED else said(folder, rank) or "has started"
+        activity = "is stopped" if state == _STOPPED else recorded_state(folder, rank) or "has started"
         member = member_of(folder, rank)
         label = f"rank {rank}" if member == rank else f"rank {rank}, now member {member},"
         lines.append(f"  {label} {_status_of(rows[member]) if member in rows else activity}")

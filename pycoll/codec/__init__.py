@@ -3,7 +3,8 @@
     comm.allreduce(x, codec=pycoll.Int8())
     pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=pycoll.Int8())
 
-docs/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/wire.md describes the wire format.
+docs/reference/codecs.md covers NaN, infinities, zeros and which codec to choose; docs/internals/wire.md describes the
+wire format.
 """
 
 from .base import Codec

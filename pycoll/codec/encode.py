@@ -26,7 +26,9 @@ def encode(
     index: int = 0,
     wire: Any = None,
 ) -> Any:
-    """Encodes `x` into the header and payload that a rank would send, uint8[bytes]. docs/wire.md has the layout.
+    """Encodes `x` into the header and payload that a rank would send, uint8[bytes].
+
+    docs/internals/wire.md has the layout.
 
     x: float32, any shape, C-contiguous; NumPy, torch, CuPy, or anything with the buffer protocol, DLPack or a
     __cuda_array_interface__. codec: any but SharedScale and PowerSGD, which need the other ranks. residual: float32 as

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from .. import _core
 from .matrices import cast, empty, is_on_host, library_of, matrix_in, pieces, put_product, zeros
 
-#: The rules by which the residual is kept. docs/codec-internals.md describes both.
+#: The rules by which the residual is kept. docs/internals/compression.md describes both.
 FIRST_RULE, LATEST_RULE = 1, 2
 _SEEDS = 2**31 - 1
 

@@ -1,4 +1,7 @@
-"""Reads a payload's element count from its header, before memory is allocated. docs/wire.md has the layout."""
+"""Reads a payload's element count from its header, before memory is allocated.
+
+docs/internals/wire.md has the layout.
+"""
 
 import struct
 

@@ -1,4 +1,4 @@
-"""The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. See docs/codec-internals.md."""
+"""The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. See docs/internals/compression.md."""
 
 import itertools
 import math

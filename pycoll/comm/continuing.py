@@ -16,7 +16,7 @@ from ..base.device_arrays import is_on_device
 from ..base.logger import counted
 from ..codec.feedback import Feedback
 from ..errors import Error, PeerFailed, Timeout
-from ..runtime.membership.backup import Kept, overlap
+from ..runtime.membership.backup import ArrayBackups, overlap
 from ..runtime.membership.recovery import Recovery
 from .call_streams import CallStreams, streams_of
 from .communicator import Communicator
@@ -99,7 +99,7 @@ class ContinuingCommunicator:
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
         self._recovery = Recovery(comm, on_members)
-        self._kept = Kept()
+        self._kept = ArrayBackups()
         self._thread: ThreadPoolExecutor | None = None
         self._last: Future[Any] | None = None  # The operation that was last submitted to the thread.
 

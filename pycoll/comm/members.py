@@ -1,4 +1,4 @@
-"""Membership changes: lost ranks are removed, and newcomers are admitted. See docs/membership.md."""
+"""Membership changes: lost ranks are removed, and newcomers are admitted. See docs/reference/failures.md."""
 
 from typing import Any, Self
 
@@ -52,7 +52,7 @@ class ChangingMembers(_core.Communicator):
         others need their own shrink().
 
         Raises PartitionLost if this rank is in a partition too small to continue; TransportError if the ranks cannot
-        form a group. docs/failure-detection.md explains which ranks continue.
+        form a group. docs/reference/failures.md explains which ranks continue.
         """
         seconds = self.timeout if timeout is None else check_number("shrink", "timeout", timeout, above=0)
         return self._lineage.shrink(self, seconds)

@@ -1,4 +1,4 @@
-"""Finds the sites of a new group, and the speed of its link, by timing the links between its hosts (docs/sums.md)."""
+"""Finds the sites of a new group, and the speed of its link, by timing the links between its hosts."""
 
 import math
 import statistics
@@ -43,8 +43,10 @@ def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
     site_of = [found.site_of[node] for node in node_of]
     found_site.update(search=search, site=f"found {site_of[comm.rank]}", speedup=found.speedup if any(site_of) else 0)
     found_site["is_split"] |= any(site_of)
-    if found.doubt and comm.rank == 0:
-        log.warning("init: the search for sites gave up, so name each host's site with PYCOLL_SITE: %s", found.doubt)
+    if found.failure_reason and comm.rank == 0:
+        log.warning(
+            "init: the search for sites gave up, so name each host's site with PYCOLL_SITE: %s", found.failure_reason
+        )
     if any(site_of) and comm.rank == 0:
         setting = setting_for(site_of, comm.hosts, [comm.world_rank(rank) for rank in range(comm.size)], found.speedup)
         log.warning(
@@ -69,7 +71,7 @@ def _search(comm: Any, leaders: list[int]) -> tuple[Found, LinkSpeed]:
         try:
             found = find_sites(len(leaders), network)
         except _ProbeFailed as failure:
-            found = Found([0] * len(leaders), doubt=str(failure))
+            found = Found([0] * len(leaders), failure_reason=str(failure))
     return found, speed_of(network.timed, found.site_of, network.longest_trip(found.site_of))
 
 

@@ -1,4 +1,4 @@
-"""A communicator's tracing: events, metrics, timelines and flight records. See docs/tracing.md."""
+"""A communicator's tracing: events, metrics, timelines and flight records. See docs/reference/tracing.md."""
 
 import heapq
 import os
@@ -70,7 +70,8 @@ class Traced(_core.Communicator):
 
         The keys are ``training_seconds``, ``communication_share``, ``parallel_efficiency``, ``dropped_events`` and
         more. ``values`` holds the values passed to :func:`pycoll.trace.record`, residual norms and staleness.
-        ``collectives`` holds calls, bytes, time and bus bandwidth by kind and size. docs/metrics.md lists all metrics.
+        ``collectives`` holds calls, bytes, time and bus bandwidth by kind and size. docs/reference/tracing.md lists all
+        metrics.
         """
         from ..runtime.monitor.metrics import metrics_of
 

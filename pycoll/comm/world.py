@@ -100,10 +100,10 @@ def init(
     """Returns the communicator of all ranks, the same one on every call. The first call is collective.
 
     Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
-    or torch.multiprocessing (docs/launching.md), or alone (one rank). If launchers are nested, the innermost one
-    counts. Processes that the program has started itself take their ranks from torch.distributed's default group. If a
-    pycoll group with other ranks replaces that, the next call is collective again, and returns a new communicator. The
-    former one stays open for those who hold it.
+    or torch.multiprocessing (docs/reference/launching.md), or alone (one rank). If launchers are nested, the innermost
+    one counts. Processes that the program has started itself take their ranks from torch.distributed's default group.
+    If a pycoll group with other ranks replaces that, the next call is collective again, and returns a new communicator.
+    The former one stays open for those who hold it.
 
     timeout: seconds that an operation may make no progress (PYCOLL_TIMEOUT, or else 300, or the default group's if that
     is longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started

@@ -4,7 +4,8 @@
     federation = federated.Federation(clients, federated.Method(optimizer=federated.FedAvgM(lr=0.5)))
     federation.run(rounds=50)
 
-docs/federated.md has the methods and the threat model; docs/federated-deployment.md, the server and its parties.
+docs/systems/federated.md has the methods and the threat model; docs/systems/federated-deployment.md, the server and its
+parties.
 """
 
 from . import partition

@@ -331,7 +331,7 @@ class Federation:
     def save(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> None:
         """Writes this rank's state_dict() to a file, which is replaced as a whole or not at all. Not collective.
 
-        encrypt: a key file, 32 bytes, or a list of these of which the first writes; see docs/encrypted-files.md.
+        encrypt: a key file, 32 bytes, or a list of these of which the first writes; see docs/reference/security.md.
         Raises Error if the file cannot be written, and InvalidArgument if it exists and has a key that is not given.
         """
         write_state(Path(path), self._state(), Keys("Federation.save", encrypt), self._rank)

@@ -8,7 +8,7 @@ from typing import Any
 import keras
 import numpy as np
 
-from ..keras.metrics import overwriting
+from ..keras.metrics import assigning_metrics
 
 _COMPILED = "compile_metrics"  # Keras's container of the metrics that compile() was given
 
@@ -35,7 +35,7 @@ class MetricStates:
         # A loss is a mean by samples already, and those of several outputs appear only with the first batch.
         self._others = [each for each in model.metrics if each is not own and not each.name.endswith("loss")]
         named |= {each.name: each for each in self._others}
-        overwriting_ids = list(map(id, overwriting(list(named.values()))))
+        overwriting_ids = list(map(id, assigning_metrics(list(named.values()))))
         self._summed = {
             name for name, metric in named.items() if id(metric) not in overwriting_ids and _is_additive(metric)
         }

@@ -1,4 +1,4 @@
-"""The privacy ledger: how many rounds ran with which noise and sampling rate. See docs/federated-privacy.md.
+"""The privacy ledger: how many rounds ran with which noise and sampling rate. See docs/systems/federated.md.
 
 It is a grow-only counter. Each Federation counts under a random name of its own, and two ledgers merge by the larger
 of each count. So loading a checkpoint, whether older or from another branch, neither loses a round nor counts it twice.

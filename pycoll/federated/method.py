@@ -58,9 +58,9 @@ class Method:
     seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With None, the
     communicator's timeout applies, and exceeding it is an error; a deployed server waits for its own timeout.
 
-    codec: encodes updates (docs/codecs.md); feedback: the compression error is stored with the client and added to its
-    next update. downlink: rounds the parameters that clients get, such as "int8"; the server keeps the exact ones.
-    secure, privacy: see their classes; with privacy, all clients have equal weight.
+    codec: encodes updates (docs/reference/codecs.md); feedback: the compression error is stored with the client and
+    added to its next update. downlink: rounds the parameters that clients get, such as "int8"; the server keeps the
+    exact ones. secure, privacy: see their classes; with privacy, all clients have equal weight.
 
     evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. With Local
     privacy, only the server may evaluate, on a central test set. count_labels: the number of classes whose samples are

@@ -3,7 +3,7 @@
     gossip = pycoll.gossip.Gossip(pycoll.gossip.Ring(), comm=comm)          # arrays
     optimizer = pycoll.gossip.GossipOptimizer(optimizer, model.named_parameters(), topology=pycoll.gossip.Ring())
 
-docs/gossip.md explains which topology to choose, and how compression affects consensus.
+docs/systems/gossip.md explains which topology to choose, and how compression affects consensus.
 """
 
 from __future__ import annotations

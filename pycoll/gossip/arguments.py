@@ -20,7 +20,7 @@ def default_gamma(codec: Any, rank: int) -> float:
         ratio = getattr(codec, "ratio", None)
         if not isinstance(ratio, (int, float)) or not ratio:
             raise InvalidArgument(
-                f"Gossip: rank {rank} got no gamma, wanted a gamma for {codec!r}; docs/gossip.md says how large"
+                f"Gossip: rank {rank} got no gamma, wanted a gamma for {codec!r}; docs/systems/gossip.md says how large"
             )
         # Positions that all ranks share are not those of the largest elements, so they carry less of the array.
         return min(0.8, (0.5 if codec.is_summable else 2) * ratio)

@@ -18,7 +18,7 @@ from ..training.state.state_dicts import VERSION, Entries, stored
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
 
-_HEADER = 32  # bytes of a message before its elements: docs/wire.md
+_HEADER = 32  # bytes of a message before its elements: docs/internals/wire.md
 
 #: A parsed state dict: step, weight, arrays and the pending correction.
 Loaded = tuple[int, float, dict[str, np.ndarray], np.ndarray | None]
@@ -52,7 +52,7 @@ class Gossip:
         codec: any of pycoll.codec but SharedScale and PowerSGD, which need all ranks. Arrays are float32 then.
         gamma: the step size towards the neighbours, above 0 and at most 1. By default 1 without a codec; 0.8 for dense
             ones, 0.05 for Sign, 2 · ratio (at most 0.8) for TopK and TileTopK, and ratio / 2 for RandomK. Too large a
-            gamma lets the compression error grow without bound; see docs/gossip.md.
+            gamma lets the compression error grow without bound; see docs/systems/gossip.md.
         push_sum: for topologies that are not balanced.
 
     Raises:

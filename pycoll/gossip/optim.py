@@ -83,7 +83,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             check_flag("GossipOptimizer", "overlap", overlap)
             facts["on_failure"] = check_name("GossipOptimizer", "on_failure", on_failure, ("raise", "continue"))
             facts.update(
-                sync_every=sync_every, overlap=overlap, **self._take(optimizer, named_parameters, named(codec))
+                sync_every=sync_every, overlap=overlap, **self._set_up(optimizer, named_parameters, named(codec))
             )
         self.goes_on, self._on_members = on_failure == "continue", on_members
         super().__init__(comm)
@@ -228,7 +228,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         saved = Entries("GossipOptimizer", state_dict, self._comm.rank)
         if "pycoll" in state_dict:
             saved.part("pycoll").versioned()
-        loaded = self.gossip._parse_state(self._own(state_dict, "gossip")["gossip"])
+        loaded = self.gossip._parse_state(self._pycoll_entry(state_dict, "gossip")["gossip"])
         steps = saved.part("pycoll").whole("steps")
         self._held.check(saved.part("pycoll").part("resets"))
         saved.part("state")
@@ -240,7 +240,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
         """Refuses the state of other ranks before a Snapshot has loaded anything."""
-        self.gossip._parse_state(self._own(state, "gossip")["gossip"])
+        self.gossip._parse_state(self._pycoll_entry(state, "gossip")["gossip"])
         return state
 
     def stats(self) -> dict[str, Any]:

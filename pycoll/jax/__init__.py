@@ -1,1 +1,4 @@
-"""Runs JAX's own collectives over pycoll. It has no public names: _pycoll_startup.jax calls it. See docs/keras.md."""
+"""Runs JAX's own collectives over pycoll. It has no public names: _pycoll_startup.jax calls it.
+
+See docs/reference/keras.md.
+"""

@@ -25,7 +25,7 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     own, checksums = _results(model), comm.allgather_object(zlib.crc32(flat.data))
     if flat.size and not (may_be_same and len(set(checksums)) == 1):
         sums = np.split(comm.allreduce(flat), np.cumsum([x.size for x in values])[:-1])
-        overwritten = {id(x): metric for metric in overwriting(model.metrics) for x in metric.variables}
+        overwritten = {id(x): metric for metric in assigning_metrics(model.metrics) for x in metric.variables}
         for variable, value, total in zip(variables, values, sums, strict=True):
             is_sum, metric = variable.aggregation == "sum", overwritten.get(id(variable))
             total = total if is_sum and metric is None else total / comm.size
@@ -38,13 +38,13 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     return {name: (own[name], value) for name, value in _results(model).items()}
 
 
-def overwriting(held: Any) -> list[Any]:
+def assigning_metrics(held: Any) -> list[Any]:
     """Returns the metrics that assign and never add, such as a maximum. Keras declares their variables as sums too.
 
     It reads the bytecode of update_state, because a call with made-up data could have side effects.
     """
     metrics = [each for each in keras.tree.flatten(held) if isinstance(each, keras.Metric)]
-    found = [inner for metric in metrics for inner in overwriting(getattr(metric, "metrics", []))]
+    found = [inner for metric in metrics for inner in assigning_metrics(getattr(metric, "metrics", []))]
     for metric in metrics:
         code = dis.get_instructions(inspect.unwrap(type(metric).update_state))
         words = {word for each in code for word in (each.opname, each.argrepr, str(each.argval))}

@@ -84,7 +84,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     itself is averaged where it is.
 
     A Keras 3 optimizer is changed in place and returned, and takes only `comm`, `codec` and `error_reset`
-    (docs/keras.md).
+    (docs/reference/keras.md).
 
     Args:
         optimizer: the optimizer to wrap. Its parameters are all on the CPU, or all on one CUDA device.
@@ -109,8 +109,9 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             dense gradients on up to four ranks. With ``codec="auto"`` it only allows error reset, which is then used
             while the link is too slow for two bits.
         delay: 1 hides the averaging behind the next step, at the price of a second optimizer step and some further
-            steps to a given loss (docs/delay.md). It is for adaptive optimizers such as AdamW and Muon. The last
-            update is applied when the model is evaluated or saved, and by :meth:`synchronize` and :meth:`close`.
+            steps to a given loss (docs/reference/optimizers.md). It is for adaptive optimizers such as AdamW and Muon.
+            The last update is applied when the model is evaluated or saved, and by :meth:`synchronize` and
+            :meth:`close`.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -212,7 +213,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         Returns:
             What the wrapped optimizer returns: the (averaged) loss of the closure, or None.
         """
-        if self._only_allocates():
+        if self._is_allocation_step():
             return self.optimizer.step()
         if self._switch:
             self._switch.before_step()

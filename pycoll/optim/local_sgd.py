@@ -37,7 +37,8 @@ class DiLoCo(LocalOptimizer):
         optimizer: the inner optimizer. Its parameters are real-valued, and all on the CPU or on one CUDA device.
         named_parameters: ``model.named_parameters()``, for the names in messages.
         comm: a communicator or a DeviceMesh, by default ``pycoll.init()``. Pseudo-gradients are sent on a duplicate of
-            it. Parameters of ``fully_shard`` are averaged over its ranks that hold the same shard (docs/local-sgd.md).
+            it. Parameters of ``fully_shard`` are averaged over its ranks that hold the same shard
+            (docs/systems/local-sgd.md).
         sync_every: steps between synchronizations of a parameter.
         outer_optimizer: creates the outer optimizer from a list of parameters; the same on all ranks. By default SGD
             with a learning rate of 0.7 and Nesterov momentum of 0.9.

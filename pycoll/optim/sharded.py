@@ -142,7 +142,7 @@ class ShardedOptimizer(DividedOptimizer):
         Returns:
             What the wrapped optimizer returns: the loss of the closure, averaged over ranks, or None.
         """
-        if self._only_allocates():
+        if self._is_allocation_step():
             return None
         self._group.bypass.begin_step()
         if closure is None:

@@ -47,7 +47,7 @@ class OptimizerWrapper(torch.optim.Optimizer):
     _per_rank = staticmethod(pack)  # It marks a state_dict() that differs between ranks.
 
     @not_traced
-    def _only_allocates(self) -> bool:
+    def _is_allocation_step(self) -> bool:
         """Whether this step is the one with a learning rate of 0 by which torch's get_state_dict() and
         set_state_dict() allocate state. It must neither count nor spend residuals, and not all ranks may take it."""
         optimizer = self.optimizer

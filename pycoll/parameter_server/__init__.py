@@ -1,4 +1,4 @@
-"""A parameter server: see docs/parameter-server.md.
+"""A parameter server: see docs/systems/parameter-server.md.
 
 Requests are handled in Python, and copy gradients once and parameters twice.
 """

@@ -115,7 +115,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
 
         closure: computes the loss and its gradients; called once.
         """
-        if self._only_allocates() and self._has_stepped:  # The servers have the state already.
+        if self._is_allocation_step() and self._has_stepped:  # The servers have the state already.
             return None
         loss = self.profile_hook_step(self._step)(self.optimizer, closure)  # It runs the hooks of a step.
         self._hooks.note_step()

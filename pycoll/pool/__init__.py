@@ -1,4 +1,4 @@
-"""A task pool, in which a master hands tasks to whichever worker rank is idle. See docs/task-pool.md."""
+"""A task pool, in which a master hands tasks to whichever worker rank is idle. See docs/systems/task-pool.md."""
 
 from .pool import TaskPool
 

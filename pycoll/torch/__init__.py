@@ -3,7 +3,8 @@
     import pycoll.torch  # not needed where pycoll is installed: torch finds the backend by an entry point
     dist.init_process_group("pycoll")
 
-torch.distributed's functions, DistributedDataParallel, FSDP2 and DeviceMesh then work unchanged. See docs/torch.md.
+torch.distributed's functions, DistributedDataParallel, FSDP2 and DeviceMesh then work unchanged. See
+docs/reference/torch.md.
 """
 
 from __future__ import annotations

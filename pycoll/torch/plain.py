@@ -48,7 +48,7 @@ class PlainCalls(Dispatching):
             return DROPPED if torch_caller(2) else Done(result)
         return None
 
-    def _general(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
+    def _run_with_options(self, operation: str, opts: Any, x: Any, out: Any, **options: Any) -> Work | None:
         """Runs a collective on tensors that are usable in place, with options that call_plain() does not pass on.
 
         Returns None if the call does not qualify.
@@ -100,7 +100,7 @@ class PlainCalls(Dispatching):
         if single and (op := name_of(opts.reduceOp)):
             x = tensors[0]
             work = self._plain("allreduce", opts, x, x, tensors, op)
-            if work or (_is_ready_in_place(x) and (work := self._general("allreduce", opts, x, x, op=op))):
+            if work or (_is_ready_in_place(x) and (work := self._run_with_options("allreduce", opts, x, x, op=op))):
                 if op == "avg" and x.is_cpu:
                     self._increment_versions(tensors)
                 return work
@@ -173,7 +173,7 @@ class PlainCalls(Dispatching):
             if (
                 work := sent
                 and taken
-                and self._general("alltoall", opts, input, output, counts=sent, recv_counts=taken)
+                and self._run_with_options("alltoall", opts, input, output, counts=sent, recv_counts=taken)
             ):
                 return work
         return super().all_to_all_single(output, input, output_split_sizes, input_split_sizes, opts, **named)

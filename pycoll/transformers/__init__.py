@@ -4,7 +4,7 @@
     pycoll.transformers.distribute(trainer, codec="int8")  # or: distribute(trainer, pycoll.DiLoCo, sync_every=30)
     trainer.train()
 
-See docs/language-models.md.
+See docs/reference/torch.md.
 """
 
 from .trainer import distribute

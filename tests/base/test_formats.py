@@ -92,4 +92,4 @@ def test_torch_needs_to_trust_the_classes_only():
 def test_the_version_of_today_has_a_sample():
     today = pickle.dumps(CODECS["int8"], 4)
     samples = [pickle.loads((folder / "pickles.pickle").read_bytes()) for folder in folders_with("pickles.pickle")]
-    assert today in [sample.get("int8") for sample in samples], "store one: see docs/testing.md"
+    assert today in [sample.get("int8") for sample in samples], "store one: see docs/internals/testing.md"

@@ -240,7 +240,7 @@ def test_the_optimizer_decides_whose_results_count(words, wanted, note, tmp_path
         words = ["--from", f"{tmp_path}/model.py:make"]
     else:
         words = ["--parameters", "1e5", *words]
-    monkeypatch.setattr(speeds, "MOST", 1 << 16)
+    monkeypatch.setattr(speeds, "MEASURED_ELEMENTS", 1 << 16)
     link = ["--ranks", "2", "--bandwidth", "1e3", "--latency", "0", "--seconds", "1e-4", "--codecs", "int4,topk:0.01"]
     (outcome,) = run_forked(1, lambda _: pycoll.cli.main(["advise", *link, *words]))
     assert outcome.code == 0 and f"\nUse {wanted}" in outcome.output and note in outcome.output, outcome.output

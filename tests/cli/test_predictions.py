@@ -155,7 +155,7 @@ def test_bad_options(words, said, capsys):
 @pytest.mark.slow
 def test_the_command_predicts_for_a_list_of_ranks(tmp_path, monkeypatch):
     pytest.importorskip("matplotlib")
-    monkeypatch.setattr(speeds, "MOST", 1 << 16)
+    monkeypatch.setattr(speeds, "MEASURED_ELEMENTS", 1 << 16)
     monkeypatch.setattr(cost, "UNPREDICTED", (*cost.UNPREDICTED, "pairwise"))  # Its messages take long to record.
     words = ["--ranks", "1,2,8,...,32,65536", "--ranks-per-node", "2", "--buckets", "4M", "--codecs", "int8,shared"]
     words += ["--seconds", "1e-4", "--json", str(tmp_path / "out.json"), "--plot", str(tmp_path / "out.svg")]

@@ -88,7 +88,7 @@ def test_statistics_have_messages_that_do_not_wait_once_they_are_done():
         return seen, comm.stats()["failures"] - before["failures"]
 
     for seen, failures in loopback.run(2, talk, timeout=30):
-        bytes = np.cumsum([32 + 4 * count for count in (0, 10, 100_000)])  # headers: docs/wire.md
+        bytes = np.cumsum([32 + 4 * count for count in (0, 10, 100_000)])  # headers: docs/internals/wire.md
         assert seen == [
             {"operations": 2 * (i + 1), "wire_bytes": bytes[i], "saved_bytes": 0, "failures": 0} for i in range(3)
         ]

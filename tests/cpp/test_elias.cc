@@ -1,4 +1,4 @@
-// The codec Elias: its records as docs/wire.md describes them, on every instruction set, what decoders refuse, and its
+// The codec Elias: its records as docs/internals/wire.md describes them, on every instruction set, what decoders refuse, and its
 // allreduce.
 #include <bit>
 #include <random>

@@ -188,7 +188,7 @@ double bound_of(Kind kind, const Groups& groups, int root) {
 }
 
 // If an array enters each site only once, the site's hosts must pass it among themselves, and also send their share.
-// Of three sites, each also forwards another's. That is no lower bound, but a limit that docs/algorithms.md states.
+// Of three sites, each also forwards another's. That is no lower bound, but a limit that docs/reference/algorithms.md states.
 double host_bound_of(Kind kind, const Cluster& cluster, int root) {
   double most = bound_of(kind, cluster.hosts, root);
   if (count_of(cluster.sites) == 1 || (kind != Kind::allgather && kind != Kind::reduce_scatter)) return most;
@@ -348,7 +348,7 @@ size_t run_encoded(Cluster& cluster, Kind kind, size_t count, const std::shared_
 }
 
 // A reduce-scatter encodes each value once, so every group sends a chunk's owner a payload of its own. The largest of
-// unequal groups thus receives more than bound_of(). docs/algorithms.md states that limit.
+// unequal groups thus receives more than bound_of(). docs/reference/algorithms.md states that limit.
 double encoded_bound_of(Kind kind, const Groups& groups) {
   double most = bound_of(kind, groups, 0);
   for (int group = 0; kind == Kind::reduce_scatter && group < int(count_of(groups)); ++group)

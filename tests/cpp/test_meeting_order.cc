@@ -1,5 +1,5 @@
 // Kernels of different ranks that meet, on threads: the thread sanitizer finds what the meeting does not order
-// (docs/kernels.md). Words are ordered as a Context promises, and no more than that.
+// (docs/internals/kernels.md). Words are ordered as a Context promises, and no more than that.
 #include <pthread.h>
 
 #include <atomic>

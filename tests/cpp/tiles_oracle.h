@@ -1,4 +1,4 @@
-// The contract of kernels/tiles.h and the records of docs/wire.md, by sorting and one bit at a time.
+// The contract of kernels/tiles.h and the records of docs/internals/wire.md, by sorting and one bit at a time.
 #pragma once
 #include <numeric>
 

@@ -30,7 +30,7 @@ def intended(call: Call, what: str, host: Any, device: Any, *, sent_dense: bool)
         and (sent_dense or call.method != "allreduce")
     ):
         return True
-    # The host does not wait to learn how many entries a device has selected (docs/codecs.md).
+    # The host does not wait to learn how many entries a device has selected (docs/reference/codecs.md).
     if what in COUNTS and isinstance(codec, (pycoll.TopK, pycoll.TileTopK)):
         return bool(device >= host)
     if what == "report of dense_payloads":
@@ -39,7 +39,7 @@ def intended(call: Call, what: str, host: Any, device: Any, *, sent_dense: bool)
 
 
 def is_rounded_otherwise(call: Call, host: np.ndarray, device: np.ndarray) -> bool:
-    """PowerSGD's products are NumPy's on the host and torch's on a device (docs/gpu.md). The arrays have bytes."""
+    """PowerSGD's products are NumPy's on the host and torch's on a device. The arrays have bytes."""
     if not isinstance(call.arguments.get("codec"), pycoll.PowerSGD) or host.size != device.size or host.size % 4:
         return False
     unequal = host.view(np.uint32) != device.view(np.uint32)
@@ -49,7 +49,7 @@ def is_rounded_otherwise(call: Call, host: np.ndarray, device: np.ndarray) -> bo
 
 def is_refused_on_purpose(call: Call, library: str, error: str) -> bool:
     """Whether a call that a device refuses is not to be compared at all."""
-    # PowerSGD multiplies matrices by NumPy or torch (docs/gpu.md).
+    # PowerSGD multiplies matrices by NumPy or torch (docs/reference/gpu.md).
     return isinstance(call.arguments.get("codec"), pycoll.PowerSGD) and library == "cupy" and "PowerSGD" in error
 
 

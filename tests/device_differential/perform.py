@@ -40,7 +40,7 @@ def perform(program: Program, place: Host, groups: Mapping[str, pycoll.Communica
 
 
 class _Run:
-    """One call in one step. It orders its streams exactly as far as docs/gpu.md asks a user to."""
+    """One call in one step. It orders its streams exactly as far as docs/reference/gpu.md asks a user to."""
 
     def __init__(self, call: Call, place: Host, comm: pycoll.Communicator, seed: str, feedback: Any) -> None:
         self.call, self.place, self.comm, self.seed, self.feedback = call, place, comm, seed, feedback

@@ -1,4 +1,4 @@
-"""The differences from Gloo that stay on purpose. Each one's phrase stands in docs/torch.md."""
+"""The differences from Gloo that stay on purpose. Each one's phrase stands in docs/reference/torch.md."""
 
 from enum import Enum
 

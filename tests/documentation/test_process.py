@@ -1,4 +1,4 @@
-"""docs/process.md lists all that changes in a running rank, and nothing else, and its switches work."""
+"""docs/reference/process.md lists all that changes in a running rank, and nothing else, and its switches work."""
 
 import json
 import os

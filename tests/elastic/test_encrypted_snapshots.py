@@ -1,4 +1,4 @@
-"""Snapshot(encrypt=): docs/encrypted-files.md."""
+"""Snapshot(encrypt=): docs/reference/security.md."""
 
 import os
 import shutil

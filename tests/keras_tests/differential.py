@@ -4,7 +4,7 @@
 
 A seed determines the model, the optimizer, the metrics, the callbacks and the shares. The one process joins the
 ranks' batches of that step. Weights, predictions, history, evaluation and saved files must agree within rounding.
-Programs leave out what docs/keras.md lists as different: BatchNorm, dropout, and a stop within an epoch.
+Programs leave out what docs/reference/keras.md lists as different: BatchNorm, dropout, and a stop within an epoch.
 """
 
 import csv

@@ -1,4 +1,4 @@
-"""The loops that error reset changes, written as docs/error-reset.md advises."""
+"""The loops that error reset changes, written as docs/reference/codecs.md advises."""
 
 import pytest
 

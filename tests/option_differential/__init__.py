@@ -1,1 +1,4 @@
-"""Seeded training scripts, run on Gloo, over pycoll, and under PYCOLL_CODEC. docs/testing.md says what must hold."""
+"""Seeded training scripts, run on Gloo, over pycoll, and under PYCOLL_CODEC.
+
+docs/internals/testing.md says what must hold.
+"""

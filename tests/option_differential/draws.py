@@ -177,7 +177,7 @@ def _draw_ddp(script, dice, ranks):
     if "unused" in script.parameters:  # A rank without any input sends torch's map of used parameters uninitialized.
         script.inputs = [max(count, 1) for count in script.inputs]
     if ranks == 3 and {"gradient_as_bucket_view", "batched_grad_copy"} & arguments.keys():
-        arguments.pop("init_sync", None)  # docs/auto-internals.md has this limit.
+        arguments.pop("init_sync", None)  # docs/internals/compression.md has this limit.
 
 
 def _draw_fsdp(script, dice, ranks):

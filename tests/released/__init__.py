@@ -1,4 +1,4 @@
-"""What releases stored, a folder for each. `python -m released` adds one: see docs/testing.md."""
+"""What releases stored, a folder for each. `python -m released` adds one: see docs/internals/testing.md."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Groups with drawn nodes and sites, and the NumPy reference of the tree in docs/sums.md."""
+"""Groups with drawn nodes and sites, and the NumPy reference of the tree in docs/reference/algorithms.md."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""What all systems have in common: docs/collectives.md."""
+"""What all systems have in common: docs/reference/collectives.md."""
 
 import copy
 import inspect

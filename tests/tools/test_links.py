@@ -39,3 +39,20 @@ def test_what_leads_nowhere_is_named(tmp_path, text, sentence):
     done = check(tmp_path)
     assert done.returncode == (1 if sentence else 0), done.stdout
     assert sentence is None or sentence in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("name", "sentence"),
+    [
+        ("docs/page.md#title", None),
+        ("docs/absent.md", "pycoll/module.py:1: there is no docs/absent.md"),
+        ("docs/page.md#absent", "pycoll/module.py:1: page.md has no heading #absent"),
+    ],
+)
+def test_a_page_that_the_source_names_must_exist(tmp_path, name, sentence):
+    for path, text in {"docs/page.md": "# Title\n", "pycoll/module.py": f'"""See {name}."""\n'}.items():
+        (tmp_path / path).parent.mkdir()
+        (tmp_path / path).write_text(text)
+    done = check(tmp_path)
+    assert done.returncode == (1 if sentence else 0), done.stdout
+    assert sentence is None or sentence in done.stdout

@@ -192,7 +192,7 @@ def test_a_signal_handler_uses_and_destroys_the_group(run, call):
             assert call != "plain" or (x == 2).all()
 
         def interrupt(own):
-            main, waits = threading.main_thread().ident, ("all_reduce", "wait", "_end", "_general")
+            main, waits = threading.main_thread().ident, ("all_reduce", "wait", "_end", "_run_with_options")
             until(lambda: has_pending(own) and sys._current_frames()[main].f_code.co_name in waits)
             signal.pthread_kill(main, signal.SIGTERM)
 

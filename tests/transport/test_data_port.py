@@ -31,7 +31,7 @@ NOTES, HEARTBEAT, ANSWER = 0, 1, 2
 
 
 def hello(purpose, serial, sender=1, receiver=0, key=KEY):
-    """As docs/wire.md has it."""
+    """As docs/internals/wire.md has it."""
     head = struct.pack("<IHBBQii16x", 0x50434F54, 6, purpose, 0, serial, sender, receiver)
     return head + hmac.digest(key, head, "sha256")
 

@@ -2,7 +2,7 @@
 
     process_changes.py FOLDER numpy|torch
 
-The file maps each stage to its changes so far, as pairs of a section of docs/process.md and a name.
+The file maps each stage to its changes so far, as pairs of a section of docs/reference/process.md and a name.
 """
 
 import atexit

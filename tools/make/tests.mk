@@ -1,4 +1,4 @@
-# The tests that go beyond `make test`. docs/testing.md explains them.
+# The tests that go beyond `make test`. docs/internals/testing.md explains them.
 
 release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
 	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan message-programs slurm-test

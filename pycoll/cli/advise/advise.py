@@ -4,7 +4,7 @@
     mpirun -n 4 pycoll advise --from train.py:make_model --compute 0.15 --verify
     pycoll advise --ranks 8,64,...,65536 --bandwidth 100Gbit --latency 20us --compute 0.5 --plot scale.png
 
-docs/advise.md explains the output and the limits of the predictions.
+docs/reference/commands.md explains the output and the limits of the predictions.
 """
 
 import argparse

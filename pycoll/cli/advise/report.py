@@ -197,7 +197,7 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     if best is in_step and not group.memory and gain:
         lines.append(
             f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "
-            "times as fast, with an adaptive optimizer such as AdamW (docs/delay.md)."
+            "times as fast, with an adaptive optimizer such as AdamW (docs/reference/optimizers.md)."
         )
     others = [*(row for row in rows[2:] if row not in _candidates(training, rows).values()), *paying]
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:

@@ -25,7 +25,7 @@ from .cost import Bucket, Call, Group, Link, Speed, record
 ROUNDS = 5
 SENT = (1 << 10, 256 << 10, 1 << 20, 4 << 20, 16 << 20)  # bytes that each rank sends
 SEGMENT = 64 << 10  # elements, as two_shot.cc has them
-MOST = 4 << 20  # elements that kernels are measured with: more than the caches hold
+MEASURED_ELEMENTS = 4 << 20  # elements that kernels are measured with: more than the caches hold
 
 
 def group_of(comm: Any, seconds: float) -> Group:
@@ -39,7 +39,7 @@ def group_of(comm: Any, seconds: float) -> Group:
     if len(ranks_of) in (1, comm.size):
         memory = 0.0
         if comm.transport == "shm" and comm.size > 1:
-            x = np.zeros(MOST, np.float32)
+            x = np.zeros(MEASURED_ELEMENTS, np.float32)
             memory = seconds_of(comm, lambda: comm.allreduce(x), seconds) / x.nbytes
         return Group(link_of(comm, seconds), comm.size, memory=memory)
     rails = min(ranks_of.values())
@@ -73,7 +73,7 @@ def _link_between(comm: Any, place: Any, rails: int, seconds: float) -> Link:
 
 def _measure_node_copies(comm: Any, node: Any, seconds: float) -> float:
     """Returns the seconds per byte of the array for the copies within a node, while all nodes make them."""
-    part = np.zeros(MOST // node.size, np.float32)
+    part = np.zeros(MEASURED_ELEMENTS // node.size, np.float32)
     whole = np.zeros(part.size * node.size, np.float32)
     # A reduce-scatter copies as much; its additions are in the schedules.
     return 2 * seconds_of(comm, lambda: node.allgather(part, whole, algo="ring"), seconds) / whole.nbytes
@@ -133,7 +133,7 @@ def seconds_of(comm: Any, call: Callable[[], object], seconds: float) -> float:
 def speeds_of(comm: Any, codecs: Sequence[Codec], bucket: Bucket, seconds: float) -> list[Speed]:
     """Measures the kernels of each codec on data like the bucket. PowerSGD gets the bucket's matrices."""
     alone = comm.split(comm.rank)
-    count = min(MOST, max(bucket.count, 1))
+    count = min(MEASURED_ELEMENTS, max(bucket.count, 1))
     x = np.random.default_rng(comm.rank).standard_normal(count, np.float32)
     found = []
     for codec in codecs:
@@ -150,7 +150,7 @@ def speeds_of(comm: Any, codecs: Sequence[Codec], bucket: Bucket, seconds: float
 
 def add_speed(comm: Any, seconds: float) -> float:
     """Returns the seconds that it takes to add one float32 to a sum."""
-    return _measure_kernels(comm, Identity(), np.ones(MOST, np.float32), seconds).add
+    return _measure_kernels(comm, Identity(), np.ones(MEASURED_ELEMENTS, np.float32), seconds).add
 
 
 def _measure_local_allreduce(comm: Any, alone: Any, codec: Codec, x: Any, seconds: float) -> float:

@@ -4,7 +4,7 @@
     mpirun -n 4 pycoll check --json figures.json
 
 The exit code is 0 without an outlier, 1 with one, and 2 if the check could not start.
-docs/check.md describes the measurements and thresholds.
+docs/reference/commands.md describes the measurements and thresholds.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from ...comm import init
 from ...comm.internal import disable_default_compression, link_speed, site_of, site_speedup
 from ...elastic.slowness.links import Link, Pair, side_by_side, tournament
 from ...elastic.slowness.odd_links import OddLink, odd_links, rates_of
-from ...elastic.slowness.survey import LOOKS, survey
+from ...elastic.slowness.survey import REPEATS, survey
 from ...runtime.environment.launcher import is_launched
 from ...runtime.environment.sites import setting_for
 from .. import machine, values
@@ -113,7 +113,7 @@ def main(args: argparse.Namespace) -> int:
 def measure_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[str]]:
     """Returns each rank's best figures, and a sentence for each outlier. All ranks retry while one seems slow."""
     best = ranks.measure(comm, seconds)
-    for _ in range(LOOKS - 1):
+    for _ in range(REPEATS - 1):
         if ranks.are_even(best):
             break
         best = [old.best(new) for old, new in zip(best, ranks.measure(comm, seconds), strict=True)]

@@ -14,7 +14,7 @@ from .check import Check, as_root, fail, ok, warn
 from .hosts_rank import End, Route
 
 TIMEOUT = 150.0  # seconds for each host, since each adds a round of measurements
-IF_SLOW = "ethtool DEVICE  # shows a bad cable; if the line is that slow, see docs/tutorials/slow-links.md"
+IF_SLOW = "ethtool DEVICE  # shows a bad cable; if the line is that slow, see docs/guide/compression.md"
 
 
 def run_checks(entries: Sequence[Host], ssh: str) -> list[Check]:
@@ -53,7 +53,7 @@ def explain_failure(output: str, errors: str) -> Check:
     else:
         causes = ([line for line in (output + errors).splitlines() if "rror" in line or "cannot" in line] or lines)[-1:]
     found = "; ".join(causes).strip() or "the ranks printed no output"
-    return fail("ranks", found, "see docs/launching.md")
+    return fail("ranks", found, "see docs/reference/launching.md")
 
 
 def name_of(name: str) -> Check:

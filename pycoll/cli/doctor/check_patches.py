@@ -18,7 +18,7 @@ from pycoll.runtime.torch_internals.probes import PROBES, failure_of
 print(json.dumps({name: failure_of(name) for name in PROBES}), flush=True)
 os._exit(0)
 """
-FIX = f"{PIP} 'torch==2.16.*'  # a tested version; see docs/torch-patches.md"
+FIX = f"{PIP} 'torch==2.16.*'  # a tested version; see docs/reference/process.md"
 
 
 def run_checks() -> list[Check]:

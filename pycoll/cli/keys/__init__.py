@@ -1,6 +1,6 @@
 """`pycoll keys`: manages a certificate authority (CA), mTLS certificates, and keys for encrypted files.
 
-Each certificate names a party (its holder) and a role. See docs/certificates.md.
+Each certificate names a party (its holder) and a role. See docs/reference/security.md.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""`pycoll keys data` and `pycoll keys rekey`: keys for encrypt=. See docs/encrypted-files.md."""
+"""`pycoll keys data` and `pycoll keys rekey`: keys for encrypt=. See docs/reference/security.md."""
 
 import argparse
 from collections.abc import Callable

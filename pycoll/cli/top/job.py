@@ -8,14 +8,14 @@ from typing import Any
 
 from ...runtime.monitor.client import Client
 from ...runtime.monitor.monitor import Address, access_key, on_this_machine
-from ...runtime.monitor.relay import FEW, survey
+from ...runtime.monitor.relay import MAX_DIRECT, survey
 from ...runtime.monitor.report import Report
 from ...runtime.monitor.silences import Missed, Silence
 from ...runtime.security.key import Key
 
 _FIRST_TIMEOUT = 1.0  # seconds for connections and a first answer
 _TIMEOUT_MARGIN = 0.15  # seconds for an answer, beyond twice the time that the last poll took
-# More than FEW ranks are polled through a tree. Its timeout in seconds grows by one for every 100 ranks.
+# More than MAX_DIRECT ranks are polled through a tree. Its timeout in seconds grows by one for every 100 ranks.
 _TREE_TIMEOUT, _RANKS_PER_SECOND = 3.0, 100
 
 
@@ -96,7 +96,7 @@ class RunningJob:
         reports: dict[int, Report] = {}
         missed: dict[int, dict[int, Silence]] = {}
         addresses = list(self.ranks.values())
-        if len(addresses) > FEW:
+        if len(addresses) > MAX_DIRECT:
             seconds = _TREE_TIMEOUT + len(addresses) / _RANKS_PER_SECOND
             # Local ranks come first, since remote ones may be unable to connect to this machine.
             addresses.sort(key=lambda address: address.name not in self._local)
@@ -130,7 +130,7 @@ def _guard_of(credentials: list[list[str]] | None) -> Any:
 def running_jobs(key: Key | None = None) -> list[RunningJob]:
     """Returns this user's jobs that have a rank on this machine: jobs of several ranks first, then the newest first."""
     answers: list[dict[str, Any]] = []
-    unasked, count = on_this_machine(), FEW
+    unasked, count = on_this_machine(), MAX_DIRECT
     with closing(Client()) as client:
         while unasked:  # An answer names all ranks of its job, which then need not be asked.
             new = [json.loads(answer) for answer in client.ask(unasked[:count], b"job", _FIRST_TIMEOUT).values()]
@@ -138,7 +138,7 @@ def running_jobs(key: Key | None = None) -> list[RunningJob]:
             named = {
                 at[0]
                 for description in new
-                if description["id"] and len(description["ranks"]) > FEW
+                if description["id"] and len(description["ranks"]) > MAX_DIRECT
                 for _, at in description["ranks"]
             }
             unasked, count = [each for each in unasked[count:] if each.name not in named], 2 * count

@@ -171,7 +171,7 @@ class Handover:
     def close(self) -> None:
         """Releases the state kept for newcomers. Nothing else is closed."""
         if self._lineage.join_server:
-            self._lineage.join_server.teaches = False
+            self._lineage.join_server.serves_state = False
         if self._hook:
             self._hook.remove()
         self._close_source()
@@ -185,7 +185,7 @@ class Handover:
             check_whole("Handover.grow", "step", step, 0)
         except InvalidArgument as error:
             step, refusal = -1, error
-        self._lineage.open_join_server().teaches = True
+        self._lineage.open_join_server().serves_state = True
         join_server = self._lineage.poll_join_server()
         # comm.grow() handles both cases.
         waiting = join_server.needs_grow or not join_server.directory.knows(self._comm.members)
@@ -235,7 +235,7 @@ class Handover:
             *comm.allgather_object((self._source.address, self._source.members)), strict=True
         )
         if all(len(members) == len(addresses) for members in divided_among):
-            join_server.tell(addresses)
+            join_server.reply(addresses)
         else:  # A member was lost with its share of the log. The next grow() answers with new sources.
             self._close_source()
 

@@ -1,6 +1,6 @@
 """Serves newcomers while training goes on: a copy of the state at one step, and the steps since.
 
-Newcomers call the "state" service of each member (control/requests.py). docs/wire.md describes the replies.
+Newcomers call the "state" service of each member (control/requests.py). docs/internals/wire.md describes the replies.
 """
 
 import json

@@ -8,7 +8,7 @@ from ...comm import Communicator
 from .links import Effort, Link, Pair, measure
 from .odd_links import SHORT, OddLink
 
-LOOKS = 4  # over outliers; the best result counts, since others may use the machine or the network too
+REPEATS = 4  # over outliers; the best result counts, since others may use the machine or the network too
 # The time of a pass over all links is divided among its rounds, but a round never gets less than the minimum.
 _MIN_ROUND_SECONDS, _MAX_PASS_SECONDS = 0.02, 10.0
 _DIRECTION_SECONDS = 15.0  # at most. Over a round trip of 300 ms, TCP needs several seconds to show a rate.
@@ -25,7 +25,7 @@ def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: 
     best: dict[Pair, Link] = {}
     repeated: set[Pair] = set()
     left = rounds
-    for attempt in range(LOOKS):
+    for attempt in range(REPEATS):
         effort = Effort(
             min(seconds * 2**attempt, max(_MIN_ROUND_SECONDS, _MAX_PASS_SECONDS / max(1, len(left)))),
             _DIRECTION_SECONDS,

@@ -62,12 +62,12 @@ class Snapshot:
             but its parent must exist.
         comm: the communicator, by default ``pycoll.init()``.
         keep: the number of complete snapshots to keep. An older one is deleted once a newer one is complete, if both
-            are of one run; see docs/snapshots.md. Those that load() has found damaged, or whose weights are not finite,
-            displace no good one.
+            are of one run; see docs/reference/failures.md. Those that load() has found damaged, or whose weights are
+            not finite, displace no good one.
         timeout: deadline in seconds for each operation between ranks, and for writing a whole snapshot; by default the
             communicator's.
         encrypt: a key file, 32 bytes, or a list of these of which the first writes and all read; the same on all ranks.
-            Plain snapshots are then refused unless the list has "plain". See docs/encrypted-files.md.
+            Plain snapshots are then refused unless the list has "plain". See docs/reference/security.md.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword.
 
     Raises:
@@ -155,8 +155,8 @@ class Snapshot:
         Collective.
 
         With the same number of ranks, each rank restores its own state, including the random state; for a different
-        number, see docs/snapshots.md. A damaged file is named in a warning and recovered from another node's memory;
-        failing that, the previous snapshot is loaded. So it is if the newest one's weights are not finite.
+        number, see docs/reference/failures.md. A damaged file is named in a warning and recovered from another node's
+        memory; failing that, the previous snapshot is loaded. So it is if the newest one's weights are not finite.
 
         A process that is about to join a running job gets None if its machine does not have a whole snapshot. Its
         Handover then brings it the members' state, including the objects that were passed here by keyword.

@@ -1,4 +1,6 @@
-"""A federation between real parties: a server on one port, and clients that dial it. See docs/federated-deployment.md.
+"""A federation between real parties: a server on one port, and clients that dial it.
+
+See docs/systems/federated-deployment.md.
 
 A deployment has no communicator, because ranks trust each other's pickles and exit together. Rounds use a Link instead:
 the ranks in a simulation, or a Gateway with a thread per client. Updates that come early wait in memory or in files.

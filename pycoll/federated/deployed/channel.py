@@ -1,4 +1,4 @@
-"""Sends arrays between a server and one party over a TLS control connection. docs/wire.md has the layout."""
+"""Sends arrays between a server and one party over a TLS control connection. docs/internals/wire.md has the layout."""
 
 import math
 import socket

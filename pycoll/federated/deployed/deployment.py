@@ -85,7 +85,7 @@ class Party:
     timeout: seconds that it dials in vain before it raises Timeout.
 
     budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
-    refuses a method whose privacy has less noise. See docs/federated-privacy.md.
+    refuses a method whose privacy has less noise. See docs/systems/federated.md.
     """
 
     address: str

@@ -283,7 +283,7 @@ class Gateway:
                 log.info("federation: party %r connected", party)
 
     def _refusal(self, party: str, party_facts: dict[str, Any]) -> tuple[str, str]:
-        """Returns why a party is refused, as a reason of docs/wire.md and a sentence; two empty strings to admit it."""
+        """Returns the reason code and the message with which a party is refused, or two empty strings to admit it."""
         if (client := self._numbers.get(party)) is None:
             return "stranger", f"party {party!r} is not among the server's {len(self._numbers)} parties"
         now = time.monotonic()

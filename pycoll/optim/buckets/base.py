@@ -10,7 +10,7 @@ import torch
 
 from ...comm import Communicator
 from ...errors import Error
-from ...runtime.membership.backup import Kept
+from ...runtime.membership.backup import ArrayBackups
 from ...training.gradients.reducer import Reducer
 from ..checks.model_wrappers import advice_for_trainer
 
@@ -104,7 +104,7 @@ class BucketBase:
 
     def __init__(self) -> None:
         self.arrivals = GradientStreams()
-        self._kept = Kept()
+        self._kept = ArrayBackups()
         self._held = 0  # The number of entries whose `original` is from this round.
         self._late: list[tuple[Entry, torch.Tensor | None]] = []  # Only launch() copies these gradients in.
 

@@ -72,7 +72,7 @@ class SharedRandom:
         if comm.rank == 0 and not self._has_diverged:
             log.warning(
                 "DistributedOptimizer: the replicas differ after a step that drew random numbers, so rank 0 broadcasts "
-                "its weights and optimizer state after each such step (see docs/optimizers.md#random-numbers)"
+                "its weights and optimizer state after each such step (see docs/reference/optimizers.md#random-numbers)"
             )
         self._has_diverged = True
 

@@ -30,7 +30,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
 
     _takes_shards = False
 
-    def _take(
+    def _set_up(
         self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None, codec: Codec | None
     ) -> dict[str, object]:
         """Checks and stores the common arguments before __init__(), and returns what must be the same on all ranks.
@@ -142,7 +142,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity leaves out the local
         step, which counts all the same.
         """
-        if self._only_allocates():
+        if self._is_allocation_step():
             return self.optimizer.step()
         result = None
         if self._begin_step(closure):
@@ -192,7 +192,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
                 overwrite(parameter, value)
         return bool(values)
 
-    def _own(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
+    def _pycoll_entry(self, state_dict: dict[str, Any], part: str) -> dict[str, Any]:
         """Returns the entry "pycoll" of a state dict. Raises InvalidArgument if that is missing or lacks `part`."""
         own = state_dict.get("pycoll")
         if own is not None:

@@ -69,7 +69,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 facts.update(rounds.facts(caller))
                 facts["on_failure"] = check_name(caller, "on_failure", on_failure, ("raise", "continue"))
                 facts["PYCOLL_REPLICA_CHECK"] = on_divergence()
-                facts.update(self._take(optimizer, named_parameters, rounds.codec))
+                facts.update(self._set_up(optimizer, named_parameters, rounds.codec))
                 if self._position and on_failure == "continue":
                     raise InvalidArgument(
                         f'{caller}: on_failure is "continue", wanted "raise" for DTensors, whose mesh cannot lose ranks'
@@ -277,7 +277,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
 
     def _states_of_own_shard(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Returns the states of the ranks that held this rank's shard. Raises InvalidArgument if there is none."""
-        shards = [self._own(state, "fragments").get("shard", "") for state in states]
+        shards = [self._pycoll_entry(state, "fragments").get("shard", "") for state in states]
         if self._position not in shards:
             got, wanted = (f"shard {each}" if each else "whole parameters" for each in (shards[0], self._position))
             raise InvalidArgument(f"{type(self).__name__}: the state is of {got}, wanted {wanted}")

@@ -119,7 +119,7 @@ class Resets:
         if self._averages == _WARN_AFTER_AVERAGES and comm.rank == 0:
             log.warning(
                 "parameters were replaced or frozen in %d rounds, and each time averaged without the codec and the "
-                "outer optimizer (see docs/local-sgd.md)",
+                "outer optimizer (see docs/systems/local-sgd.md)",
                 _WARN_AFTER_AVERAGES,
             )
 

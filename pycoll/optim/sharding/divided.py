@@ -12,7 +12,7 @@ import torch
 from ...comm import Communicator
 from ...comm.internal import is_invariant, node_of
 from ...errors import Error
-from ...runtime.membership.backup import Kept
+from ...runtime.membership.backup import ArrayBackups
 from ...runtime.membership.confirmation import confirm
 from ...runtime.membership.replicas import keepers
 from ...runtime.torch_internals.zero_grad import watch_zero_grad
@@ -274,7 +274,7 @@ class DividedOptimizer(DataParallelOptimizer):
         A gather normally overwrites them with equal values, but a kernel that gives up on a lost rank corrupts the only
         copy of that rank's chunk.
         """
-        kept = Kept()
+        kept = ArrayBackups()
 
         def work() -> None:
             kept.keep([chunk for bucket in self._buckets for chunk in bucket.replicas(means=means) if chunk.is_cuda])

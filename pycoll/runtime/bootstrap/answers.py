@@ -1,4 +1,4 @@
-"""The messages of one rendezvous round: the ranks' records and rank 0's answer. See docs/wire.md."""
+"""The messages of one rendezvous round: the ranks' records and rank 0's answer. See docs/internals/wire.md."""
 
 import struct
 import zlib
@@ -10,9 +10,9 @@ from ... import errors
 from ...errors import Error, TransportError
 from ..control.connection import Connection
 
-AGAIN = b"~"  # Tells a rank of another job to retry, since its job may get the port next.
-HEARD = b"="  # Acknowledges a rank. A connection that ends before this was to a job that did not want the rank.
-PARENT = b"^"  # Replaces HEARD, and is followed by the parent that the rank must connect to.
+RETRY = b"~"  # Tells a rank of another job to retry, since its job may get the port next.
+ACKNOWLEDGED = b"="  # Acknowledges a rank. A connection that ends before this was to a job that did not want the rank.
+PARENT = b"^"  # Replaces ACKNOWLEDGED, and is followed by the parent that the rank must connect to.
 _ALL = b"+"
 _RECORD = struct.Struct("!II")  # a rank, and the number of its bytes
 

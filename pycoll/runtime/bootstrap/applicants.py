@@ -2,7 +2,7 @@
 
 A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
 Unsure ones count only if no sign of a second job appears within a few seconds, if their command lines are numbered
-by rank in a way that two jobs cannot explain, or if they were launched together. See docs/networks.md.
+by rank in a way that two jobs cannot explain, or if they were launched together. See docs/reference/launching.md.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ from ..control.requests import REQUESTS
 from ..environment.job import Job
 from . import command_line, process_tree
 
-DOUBT = 3.0  # seconds to wait for a second job to appear, or to end
+SECOND_JOB_WAIT = 3.0  # seconds to wait for a second job to appear, or to end
 _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
 
 
@@ -87,10 +87,10 @@ def _fingerprint(fact: str) -> str:
 
 
 class Applicants:
-    """The processes that wait for rank 0's answer in the first round. doubt: seconds, as for DOUBT."""
+    """The processes that wait for rank 0's answer in the first round. second_job_wait is in seconds."""
 
-    def __init__(self, job: Job, own: Identity, doubt: float) -> None:
-        self._job, self._own, self._doubt_seconds = job, own, doubt
+    def __init__(self, job: Job, own: Identity, second_job_wait: float) -> None:
+        self._job, self._own, self._second_job_wait = job, own, second_job_wait
         self.waiting: dict[Connection, Identity] = {}
         self._sure: dict[int, Connection] = {}  # This and the next are indexed by rank.
         self._unsure: dict[int, Connection] = {}
@@ -137,7 +137,7 @@ class Applicants:
 
     def are_complete(self) -> bool:
         """Whether all ranks of the job have arrived. Raises TransportError if two jobs cannot be told apart."""
-        settled = time.monotonic() > self._doubt_start + self._doubt_seconds
+        settled = time.monotonic() > self._doubt_start + self._second_job_wait
         twin = any(self._own.matches(rival) for rival in self._rivals)
         if not twin and len(self._sure) == self._job.size - 1:
             return True

@@ -10,7 +10,7 @@ from typing import Any
 from ...errors import Timeout, TransportError
 from ..security.certificates import identity_in, subject_in
 from ..security.guard import Guard
-from .rendezvous import FEW, Rendezvous
+from .rendezvous import MAX_DIRECT, Rendezvous
 
 _POLL_INTERVAL = 0.1  # seconds after which a wait lets signal handlers run
 
@@ -42,7 +42,7 @@ def pin_relayed(link: Any, guard: Guard, rendezvous: Rendezvous, own: bytes, tim
     if missing := [rank for rank in link.neighbours() if not presented[rank]]:
         refusal = refusal or f"rank {rendezvous.world_rank(missing[0])}, which has shown no certificate"
     _raise_if_any_refuses(rendezvous, refusal)
-    if link.size > FEW:
+    if link.size > MAX_DIRECT:
         pin_announced(link, guard, rendezvous, range(link.size), _allgather(link, rendezvous, own, timeout))
 
 

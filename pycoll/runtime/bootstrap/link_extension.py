@@ -1,4 +1,4 @@
-"""Extends the members' TCP link with ranks for newcomers. See docs/membership-protocol.md."""
+"""Extends the members' TCP link with ranks for newcomers. See docs/internals/membership.md."""
 
 import json
 from collections.abc import Sequence

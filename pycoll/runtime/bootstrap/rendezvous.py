@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-FEW = 16  # Up to this many ranks all talk to one of them. More ranks form a tree.
+MAX_DIRECT = 16  # Up to this many ranks all talk to one of them. More ranks form a tree.
 DEGREE = 8  # the most children of a rank in that tree, on its own node and again on other nodes
 _INLINE_BYTES = 120  # Payloads of up to this many bytes are sent together with their length.
 _HEADER = struct.Struct(f"<Q{_INLINE_BYTES}s")
@@ -135,10 +135,10 @@ def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[li
 
 
 def listed(ranks: Iterable[int]) -> str:
-    """Formats ranks for a message. Many ranks are shown as ranges, such as "5 to 90, 93", and cut off after FEW."""
+    """Formats ranks for a message. Many are shown as ranges, such as "5 to 90, 93", and cut off after MAX_DIRECT."""
     ranks = sorted(ranks)
-    if len(ranks) <= FEW:
+    if len(ranks) <= MAX_DIRECT:
         return ", ".join(map(str, ranks))
     runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ranks), lambda each: each[1] - each[0])]
-    names = ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:FEW])
-    return names + f" and {sum(map(len, runs[FEW:]))} more" * (len(runs) > FEW)
+    names = ", ".join(f"{run[0]} to {run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:MAX_DIRECT])
+    return names + f" and {sum(map(len, runs[MAX_DIRECT:]))} more" * (len(runs) > MAX_DIRECT)

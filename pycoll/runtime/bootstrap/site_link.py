@@ -1,4 +1,4 @@
-"""The link speed inside this process's site, for groups that stay within the site (docs/algorithms.md)."""
+"""The link speed inside this process's site, for groups that stay within the site (docs/reference/algorithms.md)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

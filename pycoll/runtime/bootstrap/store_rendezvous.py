@@ -27,7 +27,7 @@ from ..control.route import LISTENER_REMEDIES
 from ..control.sockets import is_loopback
 from ..environment.rank_state import State, note
 from .answers import in_order, pack_all, pack_record, unpack_all
-from .rendezvous import DEGREE, FEW, Rendezvous, listed
+from .rendezvous import DEGREE, MAX_DIRECT, Rendezvous, listed
 
 _WARNING_INTERVAL = 10.0  # seconds between two warnings about ranks that have not come
 _POLL_INTERVALS = 0.0002, 0.02  # seconds between two polls of the store: the first, and the longest
@@ -40,8 +40,8 @@ _EXIT_DELAY = 0.3  # seconds for the others to learn who is late, before the sto
 class StoreRendezvous(Rendezvous):
     """A rendezvous of ranks that share a store.
 
-    world_ranks: their numbers in messages; by default those in the group. look: called periodically while this rank
-    waits, and raises to abort the wait. session: an unused session name that all ranks know already.
+    world_ranks: their numbers in messages; by default those in the group. check_peers: called periodically while this
+    rank waits, and raises to abort the wait. session: an unused session name that all ranks know already.
     """
 
     def __init__(
@@ -51,18 +51,18 @@ class StoreRendezvous(Rendezvous):
         size: int,
         timeout: float,
         world_ranks: Sequence[int] = (),
-        look: Callable[[], None] | None = None,
+        check_peers: Callable[[], None] | None = None,
         session: str = "",
     ) -> None:
         self.rank, self.size = rank, size
         self.hosts = [inner.host] if type(inner := _innermost(store)).__name__ == "TCPStore" else []
         self._store, self._timeout, self._round = store, timeout, 0
-        self._world_ranks, self._check_abort = world_ranks or range(size), look
+        self._world_ranks, self._check_abort = world_ranks or range(size), check_peers
         self._session, self._announces_session = session, not session
         # _unread is the prefix of the keys that acknowledge the last round, while rank 0 has yet to see them.
         self._in_series, self._unread = False, ""
         self._answered: dict[int, bytes] = {}  # each child's last hello that was answered
-        self._degree = size if size <= FEW else DEGREE
+        self._degree = size if size <= MAX_DIRECT else DEGREE
         self._longest_pause = max(_POLL_INTERVALS[1], size / _POLLS_PER_SECOND)
 
     def world_rank(self, rank: int) -> int:
@@ -79,7 +79,7 @@ class StoreRendezvous(Rendezvous):
             if not self._session:
                 self._session = self._open_session()
             prefix = f"{self._session}/{self._round}"
-            gathered = self._gather_few(prefix, data) if self.size <= FEW else self._gather_by_tree(prefix, data)
+            gathered = self._gather_few(prefix, data) if self.size <= MAX_DIRECT else self._gather_by_tree(prefix, data)
             if not self._in_series:
                 self._await_readers()
         self._round, self._announces_session = self._round + 1, False
@@ -209,7 +209,7 @@ class StoreRendezvous(Rendezvous):
     def _wait(self, keys: list[str], find_late: Callable[[], list[int]], answer: bool = False) -> None:
         """Waits until the keys exist. Warns of late ranks periodically, and raises Timeout at the deadline."""
         begin = time.monotonic()
-        warning = begin + _WARNING_INTERVAL if self.size <= FEW or self.rank <= DEGREE else math.inf
+        warning = begin + _WARNING_INTERVAL if self.size <= MAX_DIRECT or self.rank <= DEGREE else math.inf
         pause = _POLL_INTERVALS[0]
         while not self._store.check(keys):
             now = time.monotonic()
@@ -228,7 +228,7 @@ class StoreRendezvous(Rendezvous):
                     self._give_up(late)
                 log.warning("init: rank %d is waiting for rank %s", self._own_world_rank, late)
                 warning = now + _WARNING_INTERVAL
-            time.sleep(pause if self.size > FEW else min(_SLEEP_FRACTION * (now - begin), self._longest_pause))
+            time.sleep(pause if self.size > MAX_DIRECT else min(_SLEEP_FRACTION * (now - begin), self._longest_pause))
             pause = min(2 * pause, self._longest_pause)
 
     def _give_up(self, late: str) -> NoReturn:

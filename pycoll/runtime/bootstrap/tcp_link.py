@@ -23,7 +23,7 @@ from ..security.key import Key
 from ..security.user_key import keys_differ
 from . import networks
 from .link_extension import Extension, Layout
-from .rendezvous import FEW, Rendezvous, allgather_records
+from .rendezvous import MAX_DIRECT, Rendezvous, allgather_records
 
 _LOOPBACK = "127.0.0.1"
 # A round trip between these two bounds, in seconds, is measured again up to this many times.
@@ -182,7 +182,7 @@ def _gather_addresses(
     space, failure, check, announced = spaces[rendezvous.rank], ["", ""], "", networks.Announcement()
     try:
         check = _key_check(settings.key, layout)
-        if rendezvous.size > FEW:
+        if rendezvous.size > MAX_DIRECT:
             _check_descriptor_limit(rendezvous.size)
         link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
         link.grow(layout.size)  # No newcomer connects before all members have reserved its number.

@@ -29,11 +29,11 @@ from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..environment.rank_state import State, note
 from ..security.key import Key, draw, user_key
-from .answers import AGAIN, HEARD, PARENT, error_in, has_ended, pack_all, pack_error, send_to, unpack_all
-from .applicants import DOUBT, Applicants, Identity
+from .answers import ACKNOWLEDGED, PARENT, RETRY, error_in, has_ended, pack_all, pack_error, send_to, unpack_all
+from .applicants import SECOND_JOB_WAIT, Applicants, Identity
 from .placement import Offer, Parent, Placement
 from .redirect import Directions, UnderWay
-from .rendezvous import FEW, Rendezvous, listed
+from .rendezvous import MAX_DIRECT, Rendezvous, listed
 from .tcp_link import make_room, network_namespace
 from .tree import GRACE, Tree
 
@@ -96,10 +96,10 @@ class TcpRendezvous(Rendezvous):
         self._identity = Identity.own(job)
         self._identities: dict[Connection, Identity] = {}
         # Rank 0 keeps the applicants until the first round is complete.
-        self._applicants: Applicants | None = Applicants(job, self._identity, min(DOUBT, timeout / 2))
+        self._applicants: Applicants | None = Applicants(job, self._identity, min(SECOND_JOB_WAIT, timeout / 2))
         # _last_progress is the time at which a rank last moved to its parent and so freed a descriptor.
         self._ports, self._last_progress = ports, time.monotonic()
-        self._node = (network_namespace() or socket.gethostname()) if self.size > FEW else ""
+        self._node = (network_namespace() or socket.gethostname()) if self.size > MAX_DIRECT else ""
         self._placement = Placement(self._node)
         self._offers: dict[Connection, Offer] = {}
         self._moved: set[Connection] = set()  # ranks that have moved to their parents
@@ -177,19 +177,19 @@ class TcpRendezvous(Rendezvous):
 
     def _greet_rival(self, key: Key) -> None:
         """Announces this job to the rank 0 that holds the port, and waits until that has its ranks or has ended."""
-        answer = AGAIN
+        answer = RETRY
         with (
             suppress(OSError, ValueError),
             closing(self._dial(key, min(self._seconds_left(), _RIVAL_TIMEOUT), once=True)) as rival,
         ):
             rival.request("gather", b"", _RIVAL_TIMEOUT)
-            while (message := rival.receive(self._seconds_left())) == HEARD:
+            while (message := rival.receive(self._seconds_left())) == ACKNOWLEDGED:
                 pass
             answer = message
         if directions := Directions.unpack(answer):
             if directions.are_for(self.rank):
                 raise UnderWay(directions, self.rank)
-        elif answer != AGAIN:
+        elif answer != RETRY:
             raise error_in(answer)
 
     def _gather(self, data: bytes) -> list[bytes]:
@@ -219,12 +219,12 @@ class TcpRendezvous(Rendezvous):
         self._listener.stop_listening()  # The port is free for the next world, or for torch's store.
         if self._applicants:
             self._connections = self._applicants.ranks
-            send_to(self._applicants.waiting.keys() - self._connections.values() - self._moved, AGAIN)
+            send_to(self._applicants.waiting.keys() - self._connections.values() - self._moved, RETRY)
             self._applicants = None
             self._key.adopt(self._listener.key)
         everything = [data if rank == self.rank else bodies[self._connections[rank]] for rank in range(self.size)]
         answer = pack_all(everything)
-        if self.size > FEW:
+        if self.size > MAX_DIRECT:
             self._tree = Tree(self._job, self._timeout)
             self._tree.children = [each for each in self._connections.values() if each not in self._moved]
             for child in self._tree.children:
@@ -273,7 +273,7 @@ class TcpRendezvous(Rendezvous):
                 bodies[connection] = body
                 self._register(connection, identity, offer)
             else:
-                send_to([connection], AGAIN)
+                send_to([connection], RETRY)
         elif request == "redirect":  # It comes from a member of a running job.
             directions = Directions.unpack(body)
             if self._applicants and connection.size == self.size and directions and directions.are_for(0):
@@ -288,13 +288,13 @@ class TcpRendezvous(Rendezvous):
 
     def _register(self, connection: Connection, identity: Identity, offer: Offer | None) -> None:
         assert self._applicants
-        if not offer or self.size <= FEW or connection.rank == self.rank:
-            send_to([connection], HEARD)
+        if not offer or self.size <= MAX_DIRECT or connection.rank == self.rank:
+            send_to([connection], ACKNOWLEDGED)
             self._applicants.add(connection, identity)
             return
         self._applicants.add(connection, identity)
         parent = self._placement.place(connection, offer, self._applicants.is_sure(connection))
-        send_to([connection], PARENT + parent.pack() if parent else HEARD)
+        send_to([connection], PARENT + parent.pack() if parent else ACKNOWLEDGED)
 
     def _note_placed(self, connection: Connection, has_parent: bool) -> None:
         """Disconnects a rank that has reached its parent. One that could not stays with rank 0."""
@@ -337,7 +337,7 @@ class TcpRendezvous(Rendezvous):
         self._listener.stop_listening()
         callers = set(self._applicants.waiting if self._applicants else self._connections.values()) - self._moved
         if isinstance(error, Timeout):  # A second job that waits for the port has its own time.
-            send_to(rivals := {each for each in callers if each.rank == self.rank}, AGAIN)
+            send_to(rivals := {each for each in callers if each.rank == self.rank}, RETRY)
             callers -= rivals
         send_to(callers, message)
         raise error
@@ -349,7 +349,7 @@ class TcpRendezvous(Rendezvous):
         connection = dial([self._root_address], key, seconds, caller=caller, once=once, fallbacks=self._fallbacks)
         with suppress(OSError):  # The next request finds that out as well.
             # Corking sends this rank's first requests together, so that rank 0 wakes only once.
-            if self.size > FEW and not once:
+            if self.size > MAX_DIRECT and not once:
                 connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
             connection.request("identify", self._identity.pack(), seconds)
         return connection
@@ -391,7 +391,7 @@ class TcpRendezvous(Rendezvous):
     def _request_answer(self, data: bytes) -> bytes:
         connection = self._connections[0]
         try:
-            if self.size > FEW:
+            if self.size > MAX_DIRECT:
                 self._tree = Tree(self._job, self._timeout)
                 offer = self._tree.offer(connection, self._node, self._ports)
                 connection.request("offer", json.dumps(offer).encode(), self._seconds_left())
@@ -399,19 +399,21 @@ class TcpRendezvous(Rendezvous):
             if self._tree:
                 connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
             # At its own deadline rank 0 says who is late.
-            while (answer := connection.receive(self._seconds_left() + GRACE)) == HEARD or answer.startswith(PARENT):
+            while (answer := connection.receive(self._seconds_left() + GRACE)) == ACKNOWLEDGED or answer.startswith(
+                PARENT
+            ):
                 self._is_acknowledged = True
                 if self._tree:
                     answer = self._answer_by_tree(self._tree, answer)
                     break
-            self._is_acknowledged &= answer != AGAIN
+            self._is_acknowledged &= answer != RETRY
             return answer
         except Error:
             raise
         except ConnectionError:
             if self._is_acknowledged:
                 raise
-            return AGAIN
+            return RETRY
         except TimeoutError:
             raise Timeout(
                 f"init: rank {self._job.root} has not answered rank {self.rank} within {self._timeout:g} s"
@@ -422,8 +424,8 @@ class TcpRendezvous(Rendezvous):
     def _answer_by_tree(self, tree: Tree, message: bytes) -> bytes:
         """Attaches to the tree and returns the first round's answer. message: rank 0's acknowledgement of this rank."""
         root, deadline = self._connections[0], self._round_start + self._timeout
-        has_parent = message != HEARD and tree.attach(Parent(*json.loads(message[1:])), root.key, self._timeout)
-        if message != HEARD:
+        has_parent = message != ACKNOWLEDGED and tree.attach(Parent(*json.loads(message[1:])), root.key, self._timeout)
+        if message != ACKNOWLEDGED:
             with suppress(OSError):  # Its final message may still be waiting to be read.
                 root.request("placed", tree.token.encode() * has_parent, self._seconds_left())
         if has_parent:
@@ -435,7 +437,7 @@ class TcpRendezvous(Rendezvous):
         return tree.first_answer(deadline)
 
     def _gather_from_root(self, data: bytes) -> list[bytes]:
-        while (answer := self._request_answer(data)) == AGAIN:
+        while (answer := self._request_answer(data)) == RETRY:
             self.close()
             if self._seconds_left() < 3 * _POLL_INTERVAL:
                 raise Timeout(
@@ -443,7 +445,7 @@ class TcpRendezvous(Rendezvous):
                     f"{self._timeout:g} s; wanted a port for each job, and the same PYCOLL_JOB_ID on its ranks"
                 )
             # The other job's rank 0 is busy with its own ranks.
-            time.sleep(min(_POLL_INTERVAL * max(1, self.size / FEW), self._seconds_left() / 3))
+            time.sleep(min(_POLL_INTERVAL * max(1, self.size / MAX_DIRECT), self._seconds_left() / 3))
             self._connections[0] = self._connect_to_root(self._key)
         if directions := Directions.unpack(answer):
             raise UnderWay(directions, self.rank)

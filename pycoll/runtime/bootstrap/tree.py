@@ -22,7 +22,7 @@ from ..control.sockets import bind, is_loopback
 from ..environment.job import Job
 from ..environment.ports import PortSettings
 from ..security.key import Key
-from .answers import HEARD, error_in, has_ended, in_order, pack_all, pack_error, pack_record, send_to, unpack_all
+from .answers import ACKNOWLEDGED, error_in, has_ended, in_order, pack_all, pack_error, pack_record, send_to, unpack_all
 from .placement import Offer, Parent
 from .rendezvous import listed
 
@@ -82,7 +82,7 @@ class Tree:
                 connection = dial([parent.address], own, seconds, caller=(job.rank, job.size), once=True)
                 failure.callback(connection.close)
                 connection.request("attach", b"", seconds)
-                if connection.receive(seconds) != HEARD:
+                if connection.receive(seconds) != ACKNOWLEDGED:
                     return False
                 connection.request("placed", self.token.encode(), seconds)
                 failure.pop_all()
@@ -122,7 +122,7 @@ class Tree:
         self._callers.put(caller)
         with suppress(OSError):  # The first round has ended just now.
             self._wakeup[1].send(b" ", socket.MSG_DONTWAIT)
-        send_to([caller], HEARD)
+        send_to([caller], ACKNOWLEDGED)
 
     def _adopt_callers(self) -> None:
         while not self._callers.empty():

@@ -153,7 +153,7 @@ class Connection:
         self._session = _GREETING.pack(_MAGIC, version, rank, size, secrets.token_bytes(_NONCE))
         self.socket.sendall(self._session + self._mac(b"greeting"))
 
-    def hear_callee(self) -> bool:
+    def advance_connect(self) -> bool:
         """Advances the caller's handshake.
 
         Returns True once the callee is authenticated and has been sent the caller's proof.
@@ -174,7 +174,7 @@ class Connection:
         """Whether a valid greeting has arrived, which a holder of the key has sent or somebody has replayed."""
         return self.rank >= 0
 
-    def hear_caller(self) -> bool:
+    def advance_accept(self) -> bool:
         """Advances the callee's handshake. Returns True once the caller is authenticated."""
         if self.is_greeted:
             if (proof := self._read(_MAC)) is not None:

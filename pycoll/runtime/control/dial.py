@@ -101,7 +101,7 @@ class Call:
         """
         former = self.connection
         try:
-            return former.hear_callee()
+            return former.advance_connect()
         except NeedsTls:
             if not former.key.encrypts:
                 raise

@@ -1,6 +1,6 @@
 """The table of all requests that control ports accept.
 
-On the wire, a request is its name, a space and its body. See docs/wire.md.
+On the wire, a request is its name, a space and its body. See docs/internals/wire.md.
 """
 
 from typing import NamedTuple

@@ -91,7 +91,7 @@ class SecureConnection(TlsConnection):
 class HttpsConnection(SecureConnection):
     """Takes HTTP's GET for any path as the request "GET", and answers with text."""
 
-    def hear_caller(self) -> bool:
+    def advance_accept(self) -> bool:
         if not self._accept_tls():
             return False
         self.fill()

@@ -28,7 +28,6 @@ from .connections import connection_over
 from .sockets import bind_local, key_socket_of, receive_socket, user_of
 
 PEER_TIMEOUT = 5  # seconds for a caller to authenticate, and to read more of a reply
-PATIENCE = PEER_TIMEOUT  # monitor/monitor.py imports it by this name.
 # The limits on unauthenticated connections. Silent ones never evict one that has sent a greeting, which in plaintext
 # requires the key.
 _MOST_SILENT, _MOST_GREETED = 128, 512
@@ -427,7 +426,7 @@ class _Server:
 
     def _authenticate(self, connection: Connection) -> bool:
         """Advances the handshake, and returns True once the caller is authenticated."""
-        if connection.hear_caller():
+        if connection.advance_accept():
             self._silent.pop(connection, None)
             self._greeted.pop(connection, None)
             if self._listener_of[connection].is_brief:

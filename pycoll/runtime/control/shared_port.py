@@ -1,4 +1,4 @@
-"""One TCP port for all listeners of a process, or of several processes of one user. See docs/networks.md.
+"""One TCP port for all listeners of a process, or of several processes of one user. See docs/reference/launching.md.
 
 Those processes all have the listening socket, so none depends on another. Whichever accepts a caller reads its prefix,
 and passes the descriptor to the Unix socket of the inner listener that the prefix names. No bytes are relayed.

@@ -55,7 +55,7 @@ class TlsConnection(Connection):
         self._tls = TlsStream(self.socket, self.key.tls_context(), "caller")
         self._shake_hands()
 
-    def hear_callee(self) -> bool:
+    def advance_connect(self) -> bool:
         if not self._is_established:
             if not self._shake_hands():
                 return False
@@ -70,7 +70,7 @@ class TlsConnection(Connection):
     def is_greeted(self) -> bool:
         return self._tls is not None
 
-    def hear_caller(self) -> bool:
+    def advance_accept(self) -> bool:
         if not self._accept_tls():
             return False
         self.fill()

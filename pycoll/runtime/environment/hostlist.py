@@ -1,7 +1,7 @@
 """Lists of hosts and host files, as Open MPI, MPICH, PBS, SGE, Slurm, Horovod and DeepSpeed write them.
 
-docs/launching.md has the usual forms. `max_slots` counts only without `slots`, and the fields `ifhn` and `binding`
-of MPICH are ignored. A name cannot begin with "-" or contain control characters.
+docs/reference/launching.md has the usual forms. `max_slots` counts only without `slots`, and the fields `ifhn` and
+`binding` of MPICH are ignored. A name cannot begin with "-" or contain control characters.
 """
 
 import ipaddress

@@ -1,4 +1,4 @@
-"""The job's key as the environment gives it, and whether the job is secure. See docs/security.md."""
+"""The job's key as the environment gives it, and whether the job is secure. See docs/reference/security.md."""
 
 import functools
 import os

@@ -296,7 +296,7 @@ def warn_of_fatal_losses() -> None:
     log.warning(
         "init: on_failure is continue, but %s aborts all ranks when one is lost: use `pycoll run --elastic 1`%s",
         starter,
-        ", or mpirun --with-ft ulfm with the settings in docs/launching.md" if by_mpi == OPEN_MPI else "",
+        ", or mpirun --with-ft ulfm with the settings in docs/reference/launching.md" if by_mpi == OPEN_MPI else "",
     )
 
 

@@ -1,4 +1,4 @@
-"""The rate and the round trip of a job's slowest link, by which it chooses algorithms (docs/algorithms.md)."""
+"""The rate and the round trip of a job's slowest link, by which it chooses algorithms."""
 
 import math
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The timeouts for unresponsive ranks. docs/failure-detection.md lists and explains the defaults."""
+"""The timeouts for unresponsive ranks. docs/reference/failures.md lists and explains the defaults."""
 
 from typing import NamedTuple
 

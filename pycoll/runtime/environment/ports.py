@@ -1,4 +1,4 @@
-"""Parses the ports at which a process listens, and the address that it announces. See docs/networks.md."""
+"""Parses the ports at which a process listens, and the address that it announces. See docs/reference/launching.md."""
 
 import ipaddress
 import re

@@ -66,7 +66,7 @@ def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> It
     for rank in ranks:
         file = folder / f"member.{rank}"
         number = _read_or_empty(file) if file.exists() or rank not in first else str(rank)
-        word = words.get(said(folder, rank))
+        word = words.get(recorded_state(folder, rank))
         if not number or word == "joining":
             yield "joining", rank
         elif word:
@@ -110,7 +110,7 @@ def join_addresses(folder: Path, ended: Collection[int]) -> list[str]:
     return [address for rank, address in found.items() if address and rank not in ended]
 
 
-def said(folder: Path, rank: int) -> str:
+def recorded_state(folder: Path, rank: int) -> str:
     """Returns the state that a rank has recorded, or "" if it has not reached pycoll.init()."""
     return _read_or_empty(_state_file(folder, rank))
 

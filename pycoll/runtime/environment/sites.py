@@ -1,4 +1,4 @@
-"""The sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all (docs/sums.md)."""
+"""The sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all."""
 
 import math
 import re

@@ -11,7 +11,7 @@ from ...base.device_arrays import lacks_storage, torch_of
 from ...errors import InvalidArgument
 
 
-class Kept:
+class ArrayBackups:
     """Backup copies of the arrays last given to keep(). Host buffers are reused if the next arrays match them.
 
     Arrays of a CUDA device are copied and restored in the order of their current streams.

@@ -1,4 +1,4 @@
-"""A barrier that all survivors of a loss pass, or none. docs/membership-protocol.md says why that holds.
+"""A barrier that all survivors of a loss pass, or none. docs/internals/membership.md says why that holds.
 
 It has two phases. After the first, a rank knows that all have arrived, and after the second, that all know this.
 Ranks that are interrupted in either phase ask each other whether any of them has passed the first. They do so on a

@@ -1,4 +1,4 @@
-"""The interface through which a Handover moves objects to new members. See docs/membership-protocol.md."""
+"""The interface through which a Handover moves objects to new members. See docs/internals/membership.md."""
 
 from functools import singledispatch
 from typing import Any, NamedTuple

@@ -77,7 +77,7 @@ class JoinServer:
         self.directory = Directory(address, settings.job, self.key, settings.ports, routes)
         self.reachability = ReachabilityServer(self.directory, self.key)
         self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + address
-        self.teaches = False  # If set, a newcomer must fetch the state before it asks to join.
+        self.serves_state = False  # If set, a newcomer must fetch the state before it asks to join.
         self.backoff = Backoff()
         self._asking: list[Connection] = []
         self._learning: list[Connection] = []
@@ -121,7 +121,7 @@ class JoinServer:
         elif request == "probe":
             answer_probe(caller, self.directory.host)
         elif request == "reach":
-            self.reachability.hear(caller, body)
+            self.reachability.handle_report(caller, body)
         else:
             self._requests.put((caller, request, body))
 
@@ -135,22 +135,22 @@ class JoinServer:
 
     @property
     def asking(self) -> int:
-        """The number of newcomers that wait for the reply to "ask", as of the last look()."""
+        """The number of newcomers that wait for the reply to "ask", as of the last poll()."""
         return len(self._asking)
 
     @property
     def learning(self) -> int:
-        """The number of newcomers that are fetching the state and have not asked to join, as of the last look()."""
+        """The number of newcomers that are fetching the state and have not asked to join, as of the last poll()."""
         return len(self._learning)
 
     @property
     def waiting(self) -> int:
-        """The number of newcomers that wait to be admitted, as of the last look()."""
+        """The number of newcomers that wait to be admitted, as of the last poll()."""
         return len(self._waiting)
 
     @property
     def has_newcomers(self) -> bool:
-        """Whether grow() has work, as of the last look(): somebody waits, or may need members to dial it."""
+        """Whether grow() has work, as of the last poll(): somebody waits, or may need members to dial it."""
         return bool(self._waiting or self._probing)
 
     @property
@@ -163,11 +163,11 @@ class JoinServer:
         return self.reachability.statuses(self._waiting + self._probing)
 
     def candidates(self) -> list[Candidate]:
-        """Returns the newcomers that wait to be admitted, as of the last look()."""
+        """Returns the newcomers that wait to be admitted, as of the last poll()."""
         knocks = [self._join_requests[caller] for caller in self._waiting]
         return [Candidate(name, self.backoff.of(name).times, time.monotonic() - since) for name, since in knocks]
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Handles the queued requests and forgets newcomers that have disconnected, without blocking."""
         while not self._requests.empty():
             caller, request, body = self._requests.get()
@@ -175,7 +175,7 @@ class JoinServer:
                 reply(caller, b"")
             elif request == "ask":
                 self._asking.append(caller)
-            elif self.teaches and caller not in self._learning:
+            elif self.serves_state and caller not in self._learning:
                 self.reachability.send(caller, ASK_FIRST)
             else:
                 self._handle_join_request(caller, body.decode(errors="replace"))
@@ -208,8 +208,8 @@ class JoinServer:
             sentence = f"join backoff of {pause:.1f} s, because the last attempt by this program on this host"
             self.reachability.send(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
 
-    def tell(self, answer: Any) -> None:
-        """Sends a JSON value to all newcomers that were asking at the last look()."""
+    def reply(self, answer: Any) -> None:
+        """Sends a JSON value to all newcomers that were asking at the last poll()."""
         for caller in self._asking:
             self.reachability.send(caller, json.dumps(answer).encode())
         self._learning += self._asking
@@ -220,7 +220,7 @@ class JoinServer:
         return self._addresses(0, secrets.token_hex(4)) if self._shared else self._addresses(free_port(), "")
 
     def invite(self, invitations: Sequence[Invitation | None]) -> None:
-        """Sends an invitation to each newcomer that was waiting at the last look().
+        """Sends an invitation to each newcomer that was waiting at the last poll().
 
         One whose entry is None keeps waiting. One that has left is noticed at the rendezvous.
         """

@@ -1,4 +1,4 @@
-"""The state that outlives a communicator when its members change. See docs/membership-protocol.md."""
+"""The state that outlives a communicator when its members change. See docs/internals/membership.md."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Lineage:
         """Returns the join server, after it has handled all requests so far."""
         join_server = self.open_join_server()
         join_server.directory.update(self.current.members)
-        join_server.look()
+        join_server.poll()
         return join_server
 
     def shrink(self, comm: Communicator, seconds: float) -> Any:

@@ -34,7 +34,7 @@ class _Newcomer:
 class ReachabilityServer:
     """A member's side of the reachability probes.
 
-    hear() runs on the control server's thread, and the rest in grow().
+    handle_report() runs on the control server's thread, and the rest in grow().
     """
 
     def __init__(self, directory: Directory, key: Key) -> None:
@@ -54,7 +54,7 @@ class ReachabilityServer:
         with self._changed:
             reply(caller, payload)
 
-    def hear(self, caller: Connection, body: bytes) -> None:
+    def handle_report(self, caller: Connection, body: bytes) -> None:
         report = Report.parse(body)
         with self._changed:
             if caller not in self._newcomers:

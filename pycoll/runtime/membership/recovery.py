@@ -1,4 +1,4 @@
-"""The one loop in which survivors finish work that a loss has interrupted. See docs/membership-protocol.md."""
+"""The one loop in which survivors finish work that a loss has interrupted. See docs/internals/membership.md."""
 
 from collections.abc import Callable
 from typing import Any

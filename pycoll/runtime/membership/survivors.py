@@ -1,4 +1,4 @@
-"""The survivors of a failure, while they form the next group. See docs/membership-protocol.md."""
+"""The survivors of a failure, while they form the next group. See docs/internals/membership.md."""
 
 import time
 

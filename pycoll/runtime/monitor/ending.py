@@ -24,7 +24,7 @@ from . import timeline
 from .breakdown import breakdown
 from .client import Client
 from .monitor import Address
-from .relay import DEGREE, FEW, Bundle, pack, unpack
+from .relay import DEGREE, MAX_DIRECT, Bundle, pack, unpack
 from .report import Report
 
 _PING_SECONDS = 1.0  # in which a live rank answers
@@ -78,7 +78,7 @@ class Ending:
                 self._flush_replies_after(client, ranks.get(rank)),
             ):
                 own, lower = self._report(), [ranks[other] for other in sorted(ranks) if other < rank]
-                if len(ranks) > FEW:
+                if len(ranks) > MAX_DIRECT:
                     self._await_children(client, ranks, len(lower))
                     if self._send_to_ancestor(client, own, lower):
                         return

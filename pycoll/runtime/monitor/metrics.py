@@ -1,4 +1,4 @@
-"""A rank's numbers, from the totals of its events. docs/metrics.md says what each means."""
+"""A rank's numbers, from the totals of its events. docs/reference/tracing.md says what each means."""
 
 import math
 from collections.abc import Iterator, Mapping

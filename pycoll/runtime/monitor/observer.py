@@ -117,7 +117,7 @@ class Observer:
         names = {address.name for address in new.values()}
         self._peers = {rank: address for rank, address in self._peers.items() if address.name not in names} | new
         self._reference = self._reference or (cards[min(cards)][-1], new[min(cards)])
-        if len(self._peers) > relay.FEW and spans_nodes:
+        if len(self._peers) > relay.MAX_DIRECT and spans_nodes:
             self._clocks = self._clocks | {rank: card[-1] for rank, card in cards.items()}
 
     def forget(self, lost: Collection[int]) -> None:

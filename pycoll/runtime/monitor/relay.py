@@ -13,7 +13,7 @@ from typing import NamedTuple
 from .client import Client
 from .monitor import Address
 
-FEW = 16  # monitors that are asked directly
+MAX_DIRECT = 16  # monitors that are asked directly
 DEGREE = 8  # parts into which more are divided
 RELAYED = (b"look",)  # Requests that a rank forwards. They change nothing, and any observer may make them.
 _CANDIDATES = 1, 3, 8  # monitors of a part that are probed at once; the next number applies after some were silent
@@ -47,7 +47,7 @@ def unpack(packed: bytes) -> tuple[Bundle, list[list[str]]]:
 
 def survey(client: Client, addresses: Sequence[Address], request: bytes, seconds: float) -> Survey:
     """Queries monitors, through relays if there are many, and returns what arrived in time. request: one of RELAYED."""
-    if len(addresses) <= FEW:
+    if len(addresses) <= MAX_DIRECT:
         return _query_directly(client, addresses, request, seconds)
     until, found = time.monotonic() + seconds, Survey({}, set())
     relays = _find_relays(client, _parts(addresses), seconds / 2, found.ended)

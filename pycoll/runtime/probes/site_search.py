@@ -44,12 +44,12 @@ class Network(Protocol):
 class Found(NamedTuple):
     """The result of a search for sites.
 
-    site_of: numbers the sites in the order of their first hosts. doubt: why the search gave up, if it did.
+    site_of: numbers the sites in the order of their first hosts. failure_reason: why the search gave up, if it did.
     """
 
     site_of: list[int]
     speedup: float = math.inf
-    doubt: str = ""
+    failure_reason: str = ""
 
 
 def find_sites(hosts: int, network: Network) -> Found:
@@ -187,15 +187,17 @@ class _Search:
                 return True
         return False
 
-    def _result(self, sites: list[int], doubt: str = "") -> Found:
+    def _result(self, sites: list[int], failure_reason: str = "") -> Found:
         if not any(sites):
-            return Found(sites, doubt=doubt)
+            return Found(sites, failure_reason=failure_reason)
         busy = self._network.busy_hosts()
         if set(sites) != {site for host, site in enumerate(sites) if host not in busy}:
-            return Found([0] * self._hosts, doubt="a host seemed slow while other programs kept its processor busy")
+            return Found(
+                [0] * self._hosts, failure_reason="a host seemed slow while other programs kept its processor busy"
+            )
         inside = min(map(self._rate, self._fastest(sites).values()))
         between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_ASSUMED_RATE)
-        return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), doubt)
+        return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), failure_reason)
 
 
 def _slower_rate(link: Link) -> float:

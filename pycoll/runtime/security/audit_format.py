@@ -1,4 +1,4 @@
-"""The lines of an audit log, and its head file. docs/audit.md has the format."""
+"""The lines of an audit log, and its head file. docs/stability.md has the format."""
 
 import base64
 import hashlib

@@ -1,4 +1,4 @@
-"""The keys that `encrypt=` takes, and the random data keys that they wrap. See docs/encrypted-files.md."""
+"""The keys that `encrypt=` takes, and the random data keys that they wrap. See docs/reference/security.md."""
 
 import os
 import re

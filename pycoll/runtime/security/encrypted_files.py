@@ -1,4 +1,4 @@
-"""Files that carry their own wrapped data key: a header, then an encrypted stream. See docs/encrypted-files.md."""
+"""Files that carry their own wrapped data key: a header, then an encrypted stream. See docs/reference/security.md."""
 
 import os
 import secrets

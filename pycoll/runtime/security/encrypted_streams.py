@@ -1,4 +1,4 @@
-"""Encrypted streams with random access. See docs/encrypted-files.md.
+"""Encrypted streams with random access. See docs/reference/security.md.
 
 The library decrypts a message only from its start, so each MiB is a message of its own, a segment. Its context is its
 number and the stream's name. The last segment is shorter than the others, and may be empty, so truncation is detected.

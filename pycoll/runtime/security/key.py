@@ -1,4 +1,4 @@
-"""The key of a job, by which its processes authenticate each other. See docs/security.md."""
+"""The key of a job, by which its processes authenticate each other. See docs/reference/security.md."""
 
 from __future__ import annotations
 

@@ -289,7 +289,7 @@ def _replace_gloo() -> None:
         _require("_new_process_group_helper" in inspect.unwrap(function).__code__.co_names, "groups bypass the patch")
 
 
-#: The names are those of docs/torch-patches.md.
+#: The names are those of docs/reference/process.md.
 PROBES: dict[str, Callable[[], None]] = {
     "registration": _registration,
     "all_reduce": _all_reduce,

@@ -1,7 +1,7 @@
 """Orthogonal transforms that gather most of a gradient's energy in a few of its rows and columns.
 
 The other elements are then small, so the same bits buy a finer step. Every rank computes the same bits here on any
-processor, since nothing but the compiled kernels adds or multiplies. docs/codec-internals.md has the method.
+processor, since nothing but the compiled kernels adds or multiplies. docs/internals/compression.md has the method.
 """
 
 import math

@@ -17,7 +17,7 @@ import numpy as np
 from ... import _core
 from ...codec.feedback import Feedback
 from ...codec.zero_pages import clear, torch_zeros, used_parts
-from ...runtime.membership.backup import Kept
+from ...runtime.membership.backup import ArrayBackups
 from .compression import Compression
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ class View:
             {kind: _host_zeros(layout, dtype) if on_host else layout.zeros(dtype) for kind, dtype in dtypes.items()}
         )
         self.step = 0  # of the next collective, for buckets that count their own
-        self._backup = Kept()
+        self._backup = ArrayBackups()
         self._backup_progress = self.progress
 
     def _set_arrays(self, arrays: dict[Kind, torch.Tensor]) -> None:
@@ -94,7 +94,7 @@ class View:
 
     def free_backup(self) -> None:
         """Discards the backup and its memory."""
-        self._backup = Kept()
+        self._backup = ArrayBackups()
 
 
 @dataclass

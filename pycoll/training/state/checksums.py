@@ -90,7 +90,7 @@ def divergence(
     more = f", and {counted(len(names) - 1, 'other tensor')} too" if names[1:] else ""
     return MismatchError(
         f"{caller}: the ranks' models have diverged: '{names[0]}' on {outliers} differs from that on the other "
-        f"{counted(values.count(usual), 'rank')}{more}; {advice} (see docs/optimizers.md#replica-check)"
+        f"{counted(values.count(usual), 'rank')}{more}; {advice} (see docs/reference/optimizers.md#replica-check)"
     )
 
 

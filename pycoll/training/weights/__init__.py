@@ -1,4 +1,4 @@
-"""A broadcast of weights that sends only what has changed. See docs/weights.md."""
+"""A broadcast of weights that sends only what has changed. See docs/reference/collectives.md."""
 
 from .broadcast import broadcast_weights
 

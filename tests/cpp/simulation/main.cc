@@ -1,4 +1,4 @@
-// A deterministic simulation of failure detection and recovery. See docs/failure-detection.md.
+// A deterministic simulation of failure detection and recovery. See docs/reference/failures.md.
 #include <atomic>
 #include <charconv>
 #include <mutex>

@@ -1,4 +1,4 @@
-"""Which ranks must continue, by docs/failure-detection.md. It shares no code with pycoll."""
+"""Which ranks must continue, by docs/reference/failures.md. It shares no code with pycoll."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

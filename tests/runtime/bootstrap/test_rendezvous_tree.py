@@ -153,7 +153,7 @@ def test_two_large_jobs_at_one_port(ranks: Ranks, monkeypatch: pytest.MonkeyPatc
     def says(word: bytes) -> Callable[[TcpRendezvous], set[bytes]]:
         return lambda meeting: {*meeting.allgather(word), *meeting.allgather(word)}
 
-    monkeypatch.setattr(tcp_rendezvous, "DOUBT", DEADLINE)
+    monkeypatch.setattr(tcp_rendezvous, "SECOND_JOB_WAIT", DEADLINE)
     first, second = ranks.start([0], says(b"a")), ranks.start(range(1, SIZE), says(b"b"), "b")
     assert len(ranks.await_placed(SIZE - 1)._moved) == SIZE - 3
     first += ranks.start(range(1, SIZE), says(b"a"))
@@ -164,7 +164,7 @@ def test_two_large_jobs_at_one_port(ranks: Ranks, monkeypatch: pytest.MonkeyPatc
 def test_ranks_with_another_command_line_are_taken_without_a_second_job(
     ranks: Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tcp_rendezvous, "DOUBT", 0)
+    monkeypatch.setattr(tcp_rendezvous, "SECOND_JOB_WAIT", 0)
     started = ranks.start(range(8)) + ranks.start(range(8, SIZE), command="b")
     assert [each.result() for each in started] == [[ALL, ALL]] * SIZE
 

@@ -74,7 +74,7 @@ def test_drawn_layouts_are_found(delay):
         hosts = draw.choice([count + 1, 8, 13, 32]) if seed > 1 else 400
         sites = numbered(draw.choices(range(count), draw.choices([1, 4], k=count), k=hosts))
         found = Simulated(sites, draw.choice([1000, 20_000]), draw.choice([5, 200]), delay).search()
-        assert (found.site_of, found.doubt) == (sites, ""), seed
+        assert (found.site_of, found.failure_reason) == (sites, ""), seed
 
 
 @pytest.mark.parametrize("sites", ["001", "0011", "0101", "001122", "01201201"])
@@ -118,7 +118,7 @@ def test_a_busy_host_is_no_site_of_its_own():
     flat, split = Simulated("0111", 1000, 1000, 0.025), Simulated("0011", 1000, 100, 0.025)
     flat.busy_hosts = split.busy_hosts = lambda: {0}
     found = flat.search()
-    assert found.site_of == [0] * 4 and "processor busy" in found.doubt
+    assert found.site_of == [0] * 4 and "processor busy" in found.failure_reason
     assert split.search()[::2] == ([0, 0, 1, 1], "")
 
 
@@ -126,7 +126,7 @@ def test_a_search_that_gives_up_says_why():
     late = Simulated("000111", 1000, 100, 0.08)
     late.uplinks[0], late.is_late = 10, lambda: True
     found = late.search()
-    assert found.site_of == numbered("000111") and "did not settle" in found.doubt
+    assert found.site_of == numbered("000111") and "did not settle" in found.failure_reason
 
 
 def test_hosts_that_are_all_distant_need_no_names():

@@ -67,7 +67,7 @@ def test_who_waits_in_vain_may_be_told():
         raise MismatchError("they come to another group")
 
     with pytest.raises(MismatchError, match=r"^they come to another group$"):
-        StoreRendezvous(dist.HashStore(), 1, 2, 60, look=look).allgather(b"")
+        StoreRendezvous(dist.HashStore(), 1, 2, 60, check_peers=look).allgather(b"")
 
 
 class Counting:

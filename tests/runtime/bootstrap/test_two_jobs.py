@@ -36,7 +36,7 @@ class Ranks:
         self.port, self._threads, self._own = free_port(), ThreadPoolExecutor(4), threading.local()
         self.heard: list[object] = []
         add = Applicants.add
-        monkeypatch.setattr(tcp_rendezvous, "DOUBT", doubt)
+        monkeypatch.setattr(tcp_rendezvous, "SECOND_JOB_WAIT", doubt)
         monkeypatch.setattr(command_line, "own", lambda: self._own.command)
         monkeypatch.setattr(command_line, "tells_rank", lambda _: False)
         monkeypatch.setattr(Applicants, "add", lambda *given: (self.heard.append(given), add(*given)))
@@ -153,7 +153,7 @@ print(runpy.run_path({command_line.__file__!r})["tells_rank"](1))"""
 def test_different_programs_of_one_launcher_do_not_wait() -> None:
     program = f"""import sys, pycoll
 from pycoll.runtime.bootstrap import tcp_rendezvous
-tcp_rendezvous.DOUBT = 30
+tcp_rendezvous.SECOND_JOB_WAIT = 30
 pycoll.init(60, rank=int(sys.argv[1] == "worker"), size=2, address="127.0.0.1:{free_port()}").barrier()
 print("ready")"""
     # With an option such as -s, the fork server leaves the ranks to their own parent.

@@ -83,7 +83,7 @@ def test_a_recorded_conversation_is_good_for_nothing(echo):
         recording.connect(echo.place)
         connection = Connection(recording, KEY)
         connection.greet(0, 0)
-        until(connection.hear_callee)
+        until(connection.advance_connect)
         before = len(recording.sent)
         connection.request("record", b"1", 5)
         assert connection.receive(30) == b"1" and b"ours" not in recording.sent

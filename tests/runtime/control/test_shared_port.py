@@ -115,7 +115,7 @@ def test_a_newcomer_need_not_name_a_listener() -> None:
             assert member.address == f"127.0.0.1:{ports.ports[0]}/join0"
             with closing(dial([member.address.partition("/")[0]], KEY, 30)) as newcomer:
                 newcomer.request("knock", b"", 30)
-                until(lambda: member.look() or member.waiting)
+                until(lambda: member.poll() or member.waiting)
 
     run_group(1, body)
 

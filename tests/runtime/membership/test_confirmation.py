@@ -233,11 +233,11 @@ def test_the_end_of_grow(method: str, skip: int) -> None:
         else:
             line, join_server = comm.dup(), comm._lineage.open_join_server()
             while not going.allreduce(np.array([comm._lineage.poll_join_server().waiting]))[0]:
-                join_server.tell([])
+                join_server.reply([])
             split_at(comm, method, comm, line, skip)
             going.grow()
             while going.allreduce(np.ones(1))[0] < 3:
-                join_server.tell([])
+                join_server.reply([])
                 going.grow()
         print(going.size, going.members)
 

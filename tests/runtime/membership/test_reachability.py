@@ -141,7 +141,7 @@ def test_a_report_counts_while_it_is_fresh_and_covers_the_present_members(monkey
         member.backoff.note_failure(["name"], 60, "an outage, which the report confirms")
         new.request("reach", b'["new", [], ["%b"], [], true]' % member.directory.host.encode(), 30)
         new.request("knock", b"name", 30)
-        until(lambda: member.look() or member.waiting)
+        until(lambda: member.poll() or member.waiting)
         member.directory.learn({0: member.directory.card(), 1: b'["b:1", null, "", null, "far"]'})
         assert [(each.is_ready, each.undialed) for each in member.statuses()] == [(False, ["far"])]
         member.directory.update([0])
@@ -149,7 +149,7 @@ def test_a_report_counts_while_it_is_fresh_and_covers_the_present_members(monkey
         now = 1.0
         assert not member.statuses()[0].is_ready
         member.backoff.note_failure(["name"], 60, "a second failure")
-        member.look()
+        member.poll()
         assert not member.waiting
 
 

@@ -104,7 +104,7 @@ def test_members_that_do_not_answer_delay_nobody() -> None:
 
     def look() -> None:
         while not done.wait(0.01):
-            answering.look()
+            answering.poll()
 
     (thread := threading.Thread(target=look)).start()
     try:
@@ -128,7 +128,7 @@ def test_a_member_that_falls_silent_is_given_up(monkeypatch: pytest.MonkeyPatch)
         asked = thread.submit(join_client.knock, addresses, Settings(10))
         for join_server in (first, other):
             while not (join_server.waiting or asked.done()):
-                join_server.look()
+                join_server.poll()
                 time.sleep(0.01)
             addresses.append(other.address)
         other.invite([invitation])
@@ -258,7 +258,7 @@ def test_ranks_that_were_directed_to_a_job_that_ends_begin_their_own() -> None:
                 last.directory.update([1])
                 until(lambda: last.directory._redirect._listener)
                 flags.set(2)
-                until(lambda: last.look() or last.waiting == 2)
+                until(lambda: last.poll() or last.waiting == 2)
             return
         flags.wait(2)
         os.environ["PYCOLL_SECRET"], pycoll.comm.world._world = "ours", None

@@ -93,7 +93,7 @@ def test_a_few_ranks_say_which_job_runs_and_all_are_called_in_turns() -> None:
         job = Job(70)
         top.on_this_machine, top._FIRST_TIMEOUT = lambda: job.addresses, DEADLINE
         (found,) = top.running_jobs()
-        assert job.asked["job"] == relay.FEW
+        assert job.asked["job"] == relay.MAX_DIRECT
         assert found.ask(b"report", DEADLINE) == {rank: b"%d" % rank for rank in range(70)}
         assert not any(found._client._connections.values()) and not found._client.has_ended(job.addresses[0])
 

@@ -237,7 +237,7 @@ def test_a_message_is_not_received_once_close_has_ended_its_send(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "each"), [("shm", 1), ("tcp", 4)])
 def test_a_rank_has_as_many_descriptors_as_documented(transport, each):
-    """docs/networks.md has these numbers."""
+    """docs/reference/launching.md has these numbers."""
 
     def body(comm):
         comm.alltoall(np.ones(1024 * comm.size))

@@ -1,4 +1,4 @@
-"""Keys, encrypted streams, federated state and MapReduce spills: docs/encrypted-files.md."""
+"""Keys, encrypted streams, federated state and MapReduce spills: docs/reference/security.md."""
 
 import dataclasses
 import os

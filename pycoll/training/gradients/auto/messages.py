@@ -36,7 +36,7 @@ def advice_to_delay(step: Step) -> str:
     return (
         f'under codec="auto", a step of {duration(step.seconds)} still waits {duration(step.seconds - step.compute)} '
         f'for the network; consider DistributedOptimizer(..., codec="auto", delay=1), which averages during the next '
-        f"step, and should reach a loss about {gain:.1f} times as fast (see docs/delay.md)"
+        f"step, and should reach a loss about {gain:.1f} times as fast (see docs/reference/optimizers.md)"
     )
 
 
