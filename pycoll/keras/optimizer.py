@@ -294,7 +294,7 @@ class Wrapper:
                 gradients = {key: np.asarray(x * x.dtype.type(self._weight)) for key, x in gradients.items()}
             steps = inner.gradient_accumulation_steps or 1
             may_skip = inner is not optimizer and (bool(mean.compression) or steps > 1 or mean.resets)
-            if self._exchange_checks(step, sums, is_used if is_eager else None, gradients if may_skip else None):
+            if self._agree_to_skip(step, sums, is_used if is_eager else None, gradients if may_skip else None):
                 for each in means.values():  # The step is skipped, and nothing of it may stay in the residuals.
                     each[...] = np.nan
             else:
@@ -315,7 +315,7 @@ class Wrapper:
         averaged = [each if used else None for each, used in zip(results.values(), is_used, strict=True)]
         return averaged, resets > 0 if mean.auto or mean.always_resets else None
 
-    def _exchange_checks(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
+    def _agree_to_skip(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
         """Returns whether `gradients` overflow on any rank. The same allreduce checks replicas and merges `is_used`."""
         is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checks
         is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.

@@ -78,7 +78,7 @@ def shuffle(
                 counts[rank] = merge.fill(outgoing[rank]) if rank != comm.rank else 0
         except Exception as error:
             failure = error
-        incoming_counts = _exchange_counts(comm, counts, failure)
+        incoming_counts = _alltoall_counts(comm, counts, failure)
         if incoming_counts is None:
             break
         packed = np.concatenate([outgoing[rank, :count] for rank, count in enumerate(counts)])
@@ -111,7 +111,7 @@ def _check_memory(comm: Communicator, parts: list[list[Segments]], fold: str, me
             )
 
 
-def _exchange_counts(comm: Communicator, counts: np.ndarray, failure: Exception | None) -> np.ndarray | None:
+def _alltoall_counts(comm: Communicator, counts: np.ndarray, failure: Exception | None) -> np.ndarray | None:
     """Returns the bytes that each rank sends this one in this round, or None if all are done.
 
     Raises if a rank has failed.

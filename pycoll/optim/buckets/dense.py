@@ -143,12 +143,12 @@ class InPlaceBucket(DenseBucket):
     def launch(self, reducer: Reducer) -> None:
         """Starts averaging the gradient as it is now: zeros where there is none."""
         self._present.fill_(self._use_gradient_memory())
-        self._presence_work = self._comm.allreduce(self._present, op="max", wait=False)
+        self._used_work = self._comm.allreduce(self._present, op="max", wait=False)
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
         """Waits for the average, and hands it to a parameter that had a gradient elsewhere only."""
-        self._presence_work.wait()
+        self._used_work.wait()
         BucketBase.finish(self)
         entry = self.entries[0]
         if entry.parameter.grad is None and self._present.item():

@@ -146,12 +146,12 @@ class ShardedBucket(BucketBase):
         self._chunk = self._chunks[comm.rank]
         self._gradients = buffers.arrays[0][: layout.count].split(self._counts)
         self._means = self._gradients[comm.rank] if keeps else torch.zeros_like(self._chunk)
-        self.entries, self._slots = [], []
+        self.entries, self._weight_views = [], []
         for (name, parameter), begin in zip(named, self._begins, strict=True):
-            slot = _with_own_storage(view_of(self._memory, begin, parameter))
-            slot.copy_(parameter.detach())
-            parameter.data = slot
-            self._slots.append(slot)
+            weights = _with_own_storage(view_of(self._memory, begin, parameter))
+            weights.copy_(parameter.detach())
+            parameter.data = weights
+            self._weight_views.append(weights)
             self.entries.append(Entry(name, parameter, view_of(buffers.arrays[0], begin, parameter)))
         self.pieces = self._pieces_of(comm.rank, self._means)
         self._keeper = keepers[comm.rank] if keepers else None
@@ -198,9 +198,9 @@ class ShardedBucket(BucketBase):
     def launch(self, reducer: Reducer) -> None:
         """Starts to scatter means over the ranks. Gradients that have not come are taken as they are now."""
         memory = self._buffers.take()[: self._memory.numel()]
-        for entry, begin, slot in zip(self.entries, self._begins, self._slots, strict=True):
+        for entry, begin, weights in zip(self.entries, self._begins, self._weight_views, strict=True):
             if entry.view.untyped_storage().data_ptr() != memory.untyped_storage().data_ptr():
-                entry.place(memory.as_strided(slot.shape, slot.stride(), memory.storage_offset() + begin))
+                entry.place(memory.as_strided(weights.shape, weights.stride(), memory.storage_offset() + begin))
             entry.present = entry.fill()
             entry.parameter.grad = None
         self._work = self._scatter(reducer, Bucket(memory, out=self._means, is_scattered=True, counts=self._counts))
@@ -263,13 +263,13 @@ class ShardedBucket(BucketBase):
 
     def reattach_parameters(self) -> None:
         """Moves parameters back into the bucket that were given other memory by ``parameter.data = ...``."""
-        for entry, slot in zip(self.entries, self._slots, strict=True):
-            if entry.parameter.data_ptr() == slot.data_ptr():
+        for entry, weights in zip(self.entries, self._weight_views, strict=True):
+            if entry.parameter.data_ptr() == weights.data_ptr():
                 continue
-            if (entry.parameter.dtype, entry.parameter.shape) != (slot.dtype, slot.shape):
+            if (entry.parameter.dtype, entry.parameter.shape) != (weights.dtype, weights.shape):
                 raise recast_error(entry.name)
-            slot.copy_(entry.parameter.detach())
-            entry.parameter.data = slot
+            weights.copy_(entry.parameter.detach())
+            entry.parameter.data = weights
 
     def begin_update(self) -> None:
         """Prepares the pieces for the optimizer's step."""
