@@ -41,7 +41,7 @@ class EndedWork:
 
 
 def factored_allreduce(comm: Any, codec: Any, x: Any, out: Any, *, feedback: Any, wait: bool, **kwargs: Any) -> Any:
-    """Implements Communicator.allreduce for such a codec. kwargs: the arguments of options_for()."""
+    """Implements Communicator.allreduce for a low-rank codec. kwargs: the arguments of options_for()."""
     options = options_for(comm, codec, **kwargs)
     arrays = codec.checked_inputs(comm.rank, x, out, feedback, options["op"])
     try:

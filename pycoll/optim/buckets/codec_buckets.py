@@ -43,7 +43,7 @@ class CodecBuckets:
         self.compressed: list[CompressedBucket] = []
         self._used: UsedParameters | None = None
         self._duplicate: Communicator | None = None  # UsedParameters may need one.
-        self._placed_as_idle: bool | None = None  # The residuals were placed for this state of "auto".
+        self._was_auto_idle: bool | None = None  # Whether "auto" was idle when the residuals were placed.
 
     def take_size(self) -> None:
         """Adopts the bucket size of a loaded checkpoint, because a codec's results depend on the buckets."""
@@ -67,7 +67,7 @@ class CodecBuckets:
             self.store.retire(view)
         buckets = [dense.get(i) or CompressedBucket(comm, members, self.reducer) for i, members in enumerate(planned)]
         self.compressed = [bucket for bucket in buckets if isinstance(bucket, CompressedBucket)]
-        self._placed_as_idle = None
+        self._was_auto_idle = None
         for view in self.store.views:
             view.step = step
         if entries := [entry for bucket in self.compressed for entry in bucket.entries]:
@@ -111,8 +111,8 @@ class CodecBuckets:
 
     def place_residuals(self) -> None:
         """Moves the residuals between host and GPU before a round, if "auto" has begun or ceased to compress."""
-        if self.reducer.auto and self._placed_as_idle != self.reducer.is_idle:
-            self._placed_as_idle = self.reducer.is_idle
+        if self.reducer.auto and self._was_auto_idle != self.reducer.is_idle:
+            self._was_auto_idle = self.reducer.is_idle
             for bucket in self.compressed:
                 bucket.place_residual()
 

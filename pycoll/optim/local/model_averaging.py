@@ -66,7 +66,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
                 raise InvalidArgument(f"{caller}: parameter '{name}' is float64; {codec!r} needs a 16- or 32-bit float")
         self._trained = [parameter for _, parameter in named if parameter.requires_grad]
         self._shapes = {id(parameter): parameter.shape for parameter in self._trained}
-        self._known = set(self._shapes)
+        self._parameter_ids = set(self._shapes)
         models = {f"parameter {i}": f"'{name}' {describe(p)}{sharding(p)}" for i, (name, p) in enumerate(named)}
         groups = group_facts(optimizer, {id(parameter): name for name, parameter in named})
         return {"the optimizer": type(optimizer).__name__, **models, **dict(groups)}
@@ -103,7 +103,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
                     f"{list(parameter.shape)}; close() the {caller} and build another"
                 )
         if self._comm.size > 1:
-            check_all_known(caller, rank, self.optimizer, self._known)
+            check_all_known(caller, rank, self.optimizer, self._parameter_ids)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.optimizer!r}, ranks={self._comm.size})"

@@ -16,7 +16,7 @@ _ELEMENTWISE = {
     *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax, optim.SparseAdam),
     *(optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD),
 }
-_GROUPS, _TENSORS, _LENGTH, _STEPS = 4, 3, 6, 12  # A trial has so many groups, tensors in each, and so on.
+_TRIAL_GROUPS, _TRIAL_TENSORS, _TRIAL_LENGTH, _TRIAL_STEPS = 4, 3, 6, 12  # The tensors are per group.
 # Vector kernels round differently from scalar ones. The tolerances apply to a tensor's change, and to each weight.
 _RELATIVE, _ABSOLUTE = 1e-5, 1e-7
 
@@ -124,14 +124,14 @@ def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
         return torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
 
     groups, stepped, number = [], [], 0
-    for group in optimizer.param_groups[:_GROUPS]:
+    for group in optimizer.param_groups[:_TRIAL_GROUPS]:
         groups.append({**copy.deepcopy(options_of(group)), "params": []})
         if group.get("lr") == 0:  # A warm-up has begun.
             groups[-1]["lr"] = group.get("initial_lr") or 1e-3
-        for parameter in group["params"][:_TENSORS]:
-            shape = [min(length, _LENGTH) or 1 for length in parameter.shape]
+        for parameter in group["params"][:_TRIAL_TENSORS]:
+            shape = [min(length, _TRIAL_LENGTH) or 1 for length in parameter.shape]
             first, trend = 0.1 * draw(*shape), draw(*shape)
-            gradients = [(trend + draw(*shape)) * 30 ** draw() for _ in range(_STEPS)]
+            gradients = [(trend + draw(*shape)) * 30 ** draw() for _ in range(_TRIAL_STEPS)]
             if (own := part(number, first)) is not None:
                 groups[-1]["params"].append(tensor := own.clone().requires_grad_())
                 stepped.append((tensor, own, [part(number, gradient) for gradient in gradients]))
@@ -140,7 +140,7 @@ def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
         return []
     other = rebuild(optimizer, groups)
     getattr(other, "train", lambda: None)()  # Schedule-free optimizers step only then.
-    for step in range(_STEPS):
+    for step in range(_TRIAL_STEPS):
         for tensor, _, own_gradients in stepped:
             tensor.grad = own_gradients[step]
         other.step()

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 _MOST_NUMBERS = 8  # numbers that are tried as the rank, in every combination
-_FORKED = 0x40  # PF_FORKNOEXEC, among the flags in /proc/PID/stat
+_PF_FORKNOEXEC = 0x40  # forked but did not exec, among the flags in /proc/PID/stat
 
 
 def own() -> str:
@@ -40,4 +40,4 @@ def tells_rank(rank: int) -> bool:
         at_start = Path("/proc/self/environ").read_bytes()  # The program's own changes do not show there.
     except OSError:
         return False
-    return not flags & _FORKED and not re.search(rb"(RANK|PROCID|INDEX|TASK_ID)=[0-9]", at_start)
+    return not flags & _PF_FORKNOEXEC and not re.search(rb"(RANK|PROCID|INDEX|TASK_ID)=[0-9]", at_start)

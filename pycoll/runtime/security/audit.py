@@ -23,7 +23,7 @@ from .credentials import Credentials
 # Bytes of the file that serve as locks: one held exclusively while appending, one shared by all live writers.
 _APPENDING, _PRESENT = 0, 1
 _MAX_BATCH_RATE = 20  # batches per second; further events wait for flush()
-_BATCH = 1000  # pending events that are written without waiting for flush()
+_EVENTS_PER_BATCH = 1000  # pending events that are written without waiting for flush()
 _MOST_PENDING = 10_000  # events, while the file cannot be written
 _LOCK_SECONDS, _CLOSE_LOCK_SECONDS = 0.05, 2.0  # to wait for another writer: normally, and at open and close
 _LONGEST_LINE = 1 << 16
@@ -87,7 +87,7 @@ class AuditLog:
         with self._lock:
             self._add(event, facts)
             is_below_rate = len(self._batches) < _MAX_BATCH_RATE or time.monotonic() > self._batches[0] + 1
-            if is_below_rate or len(self._pending) % _BATCH == 0:
+            if is_below_rate or len(self._pending) % _EVENTS_PER_BATCH == 0:
                 self._write()
 
     def record_refusal(self, reason: str, **facts: Any) -> None:

@@ -34,7 +34,7 @@ def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> li
 
 
 class LowRankMean:
-    """Averages the buckets of one layout."""
+    """Averages the gradient buckets of one layout by low-rank factors."""
 
     def __init__(self, layout: Layout) -> None:
         self._parameters = list(layout.keys)

@@ -103,7 +103,7 @@ def first_sketch(mean: torch.Tensor) -> np.ndarray | None:
 
 
 def is_sketch(sketch: Any, rows: int, columns: int) -> bool:
-    """Returns whether this is a sketch for such a matrix, and not what another codec has left in a checkpoint."""
+    """Returns whether this is a sketch that fits the matrix, and not another codec's state from a checkpoint."""
     shape = (1 + rows + columns, min(DIRECTIONS, rows, columns))
     return isinstance(sketch, np.ndarray) and sketch.shape == shape and sketch[0, 0] == VERSION
 

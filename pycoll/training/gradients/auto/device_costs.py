@@ -36,7 +36,7 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
 
 
 def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
-    """Returns the seconds per element of all arithmetic of "lowrank" for such a matrix: products and elimination.
+    """Returns the seconds per element of all arithmetic of "lowrank" for this shape: products and elimination.
 
     like: a tensor of torch with the gradients' type and device.
     """
