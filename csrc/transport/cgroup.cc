@@ -64,7 +64,7 @@ std::vector<Mount> read_mounts() {
   return mounts;
 }
 
-// memberships: the lines "ID:CONTROLLERS:PATH" of /proc/PID/cgroup.
+// Finds the cgroup of a controller. `memberships` are the lines "ID:CONTROLLERS:PATH" of /proc/PID/cgroup.
 std::optional<Cgroup> find_cgroup(const std::vector<std::string>& memberships, const std::string& controller) {
   static const auto& mounts = *new std::vector<Mount>(read_mounts());  // Threads may use it while the process exits.
   for (const std::string& line : memberships) {

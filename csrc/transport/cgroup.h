@@ -5,11 +5,11 @@
 
 namespace pycoll {
 
-// The directories of the cgroups that apply `controller` to the calling process, outermost first. Those that are not
-// mounted here, such as a container's parents, are left out.
+// Returns the directories of the cgroups that apply `controller` to the calling process, outermost first. Those that
+// are not mounted here, such as a container's parents, are left out.
 std::vector<std::string> cgroup_directories(const std::string& controller);
 
-// Seconds for which a process that was not frozen is assumed to stay so, since a check reads up to three files.
+// How long, in seconds, the result "not frozen" is cached, since a check reads up to three files.
 inline constexpr double kFreezerInterval = 0.2;
 
 // Whether a cgroup freezer holds the process. /proc/PID/stat shows such a process as an ordinary sleeper.

@@ -7,10 +7,11 @@ namespace pycoll {
 
 class CompressionPolicy {
  public:
-  // Bytes a second from which the coder would take too much of a core to be worth a trial.
+  // The link rate in bytes per second above which compression would use too much of a core to be worth trying.
   static constexpr double kFastLink = 400e6;
 
-  // link_rate: bytes a second to the chunk's receiver. overlapped: the program computes meanwhile.
+  // Decides whether to compress a chunk. `link_rate` is in bytes per second to its receiver, and `overlapped` means
+  // that the program computes during the transfer.
   bool should_compress(size_t bytes, double link_rate, bool overlapped) {
     // Many connections that share a fast interface are each slow, but one core would have to code for all of them.
     const double rate = std::clamp(throughput_, link_rate, kSharers * link_rate);
@@ -26,7 +27,7 @@ class CompressionPolicy {
     return true;
   }
 
-  // seconds: by the wall clock, so that a busy processor counts as a slow one.
+  // Records the result of compressing a chunk. `seconds` is wall-clock time, so a busy processor counts as a slow one.
   void record_attempt(size_t bytes, size_t saved, double seconds) {
     attempted_ += double(bytes);
     recent_.decay(kHorizon / (kHorizon + double(bytes)));
@@ -34,7 +35,8 @@ class CompressionPolicy {
     until_trial_ = double(bytes) * recent_.seconds / recent_.bytes / kTrialShare;
   }
 
-  // Bytes a second that went to all peers together. The peak fades slowly, since pauses between calls hide it.
+  // Records the throughput to all peers together, in bytes per second. The peak fades slowly, since pauses between
+  // calls hide it.
   void record_throughput(double rate) { throughput_ = std::max(rate, 0.8 * throughput_); }
   double throughput() const { return throughput_; }
 
@@ -42,9 +44,9 @@ class CompressionPolicy {
   static constexpr double kBothWays = 1.5;      // A rank usually decodes as much as it encodes, and twice as fast.
   static constexpr double kMostOfCore = 0.6;    // The kernel and the reduction need the rest.
   static constexpr double kSharers = 16;        // A connection with a smaller share is taken for a slow link.
-  static constexpr double kHorizon = 32 << 20;  // Averages span so many bytes, or one preemption would decide.
+  static constexpr double kHorizon = 32 << 20;  // Averages span this many bytes, or one preemption would decide.
   static constexpr double kTrialShare = 0.01;   // Trials take this share of the time while there is no gain.
-  // For the same reason, the coder is not judged before it has seen so many bytes. They take it a few milliseconds.
+  // The codec is not judged before this many bytes, so that one preemption cannot decide. They take a few milliseconds.
   static constexpr double kLeastSample = 4 << 20;
 
   struct Sums {

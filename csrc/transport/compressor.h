@@ -14,7 +14,7 @@ class Compressor {
  public:
   enum class Mode { off, automatic, always };
 
-  // Any thread may call these two.
+  // Sets the mode. This and saved_bytes() are thread-safe.
   void set_mode(Mode mode) { mode_.store(mode, std::memory_order_relaxed); }
   uint64_t saved_bytes() const { return saved_.load(std::memory_order_relaxed); }
 
@@ -23,17 +23,18 @@ class Compressor {
   bool considers(size_t bytes) const {
     return bytes >= kShortest && (mode() == Mode::always || (mode() == Mode::automatic && bytes >= kShortestAutomatic));
   }
-  // link_rate: bytes a second to the chunk's receiver, or infinity if that is not known.
+  // Decides whether to compress a chunk. `link_rate` is in bytes per second to its receiver, or infinity if unknown.
   bool should_compress(size_t bytes, double link_rate);
-  // Bytes a second that have lately gone to all peers together.
+  // Returns the recent throughput to all peers together, in bytes per second.
   double throughput() const { return policy_.throughput(); }
-  // The result is empty if the chunk does not shrink. It is valid until this thread's next call.
+  // Compresses a chunk losslessly. The result is empty if the chunk does not shrink. It is valid until this thread's
+  // next call.
   ConstBytes compress(ConstBytes chunk);
 
-  // False for good once a chunk has not fitted its fixed length. If each chunk were tried anew, the lengths of such
-  // data would show which chunks are zero.
+  // Whether fixed-length compression is still in use; it stops for good once a chunk has not fitted. If each chunk were
+  // tried anew, the lengths of such data would show which chunks are zero.
   bool pads() const { return pads_; }
-  // As compress(), but to a fixed length, for a chunk of at most one block.
+  // Compresses a chunk of at most one block to a fixed length. The result is as for compress().
   ConstBytes compress_padded(ConstBytes chunk, DType dtype);
 
  private:

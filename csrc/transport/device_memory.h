@@ -1,4 +1,4 @@
-// What a transport derives beside Transport that may send from the memory of CUDA devices and receive there.
+// A second base class for transports that may send from and receive into CUDA device memory.
 #pragma once
 #include <cstdint>
 #include <memory>
@@ -9,7 +9,8 @@ namespace pycoll {
 
 class DeviceMemory {
  public:
-  // claimed: all ranks' libraries say that they take it, and nobody has tried. The same on all ranks.
+  // Whether the transport accepts device memory; all ranks agree. `claimed` means that every rank's library reports
+  // support, which has not been tested yet.
   enum class State : uint8_t { refused, claimed, taken };
 
   // Device memory has a class of traffic of its own, so that what a failed trial leaves behind meets no other message.

@@ -1,4 +1,4 @@
-// What an algorithm sends first, sent before all ranks have agreed to the operation: that saves half a round trip.
+// An algorithm's first messages, sent before all ranks have agreed on the operation to save half a round trip.
 #pragma once
 #include <vector>
 
@@ -28,7 +28,7 @@ class EarlySends {
   const std::vector<Message>& messages() const { return messages_; }
   void sent(Transport::Ticket ticket) { tickets_.push_back(ticket); }
 
-  // Whether the algorithm's next message has been sent; then its ticket.
+  // Whether the algorithm's next message has already been sent, so that take() returns its ticket.
   bool waits() const { return taken_ < tickets_.size(); }
   const Message& next() const { return messages_[taken_]; }
   Transport::Ticket take() { return tickets_[taken_++]; }

@@ -9,7 +9,8 @@ namespace pycoll {
 
 class HybridTransport final : public Transport {
  public:
-  // network.watch_node(node) has returned true. has_messages() says whether any of the user's are under way.
+  // Combines the two transports, once network.watch_node(node) has returned true. has_messages() says whether
+  // point-to-point messages are in flight.
   HybridTransport(Transport& network, Transport& node, const std::vector<int>& node_of,
                   std::function<bool()> has_messages);
   ~HybridTransport() override { node_.peers().set_group(nullptr, {}); }
@@ -34,7 +35,7 @@ class HybridTransport final : public Transport {
   void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) override;
   bool has_moved() override { return network_.has_moved() || node_.has_moved(); }
   void abandon() override;
-  // For waits in shared memory: moves a collective's messages on the network. False if it has none there.
+  // Advances a collective's network messages during a wait in shared memory. Returns false if there are none.
   bool progress_network();
 
  private:

@@ -60,8 +60,8 @@ void Link::take_back(int rank) {
   if (has_given_up(rank)) detect(liveness::Detector::Excluded{rank, false});
 }
 
-// Only a group knows what people call the rank, and the newest knows best. A rank that refuses its first connection has
-// most likely finished.
+// Only a group knows the rank's world rank, and the newest group's is current. A rank that refuses its first connection
+// has most likely finished.
 void Link::report_silence(int rank) {
   using State = trace::Silence::State;
   const liveness::Health health = health_of(rank);

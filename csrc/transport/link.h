@@ -1,5 +1,5 @@
-// What the processes of a job tell each other beside the data: who lives, what each is doing, what has failed. All
-// groups of a process share one link, whatever it is made of.
+// The control channel between the processes of a job: it carries liveness, status and failures, but no data. All groups
+// of a process share one link, over TCP or MPI.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -18,35 +18,36 @@ namespace pycoll {
 
 class RemotePeers;
 
-// What one process tells another about a group. See docs/wire.md.
+// A control message about one group. See docs/internals/wire.md.
 struct Note {
   enum class Kind : uint32_t { question, answer, failure, excluded = 4 };
-  // Said to a rank that was given up in place of 1: the sender may have gone on in another group, so it is not dead.
+  // The value of `left` for a receiver that was given up: the sender may have continued in another group, and so lives.
   static constexpr uint32_t kWentOn = 2;
 
   Kind kind;
   uint32_t inbox;     // the group, as the receiver numbers it
-  uint32_t reply_to;  // of a question: the group, as the sender numbers it
+  uint32_t reply_to;  // in a question: the group, as the sender numbers it
   int32_t member;     // the rank in the group that is asked, or answers
-  uint32_t left;      // of an answer: 1 or kWentOn if it takes part in the group no more
-  uint32_t started;   // of an answer: how many collective operations it has begun
-  char status[224];   // of an answer: what it last called
+  uint32_t left;      // in an answer: 1 or kWentOn if the member has left the group
+  uint32_t started;   // in an answer: how many collectives the member has begun
+  char status[224];   // in an answer: the member's last call
   double asked;       // when the question was asked, by its sender's clock; 0 in an answer without the next fields
   // These are ages in milliseconds.
-  uint32_t progressed, attended;               // as far as it knows, a collective advanced; it was last in one
-  uint32_t message_awaited, message_advanced;  // of the message that advanced last while it waited for it
-  uint64_t is_transferring;                    // Its process is moving data, of whatever operation.
+  uint32_t progressed, attended;               // since a collective last advanced; since the member was in one
+  uint32_t message_awaited, message_advanced;  // since its last active message was first awaited; last advanced
+  uint64_t is_transferring;                    // The member's process is moving data for some operation.
   FailureRecord failure;
 };
 static_assert(sizeof(Note) == 280 + sizeof(FailureRecord));
 
-// A rank of a group, as the link reaches it.
+// The address of a group member on the link.
 struct LinkAddress {
-  int rank;        // of the link
+  int rank;        // its rank in the link
   uint32_t inbox;  // its own number for the group
 };
 
-// Each process receives a group's messages under a number of its own, the group's inbox.
+// The abstract control channel of a process. Each process receives a group's notes under a number of its own, the
+// group's inbox.
 class Link {
  public:
   using Life = pycoll::Life;
@@ -60,42 +61,42 @@ class Link {
   int rank() const { return rank_; }
   int size() const { return size_; }
   const liveness::Timeouts& timeouts() const { return timeouts_; }
-  // Whether a rank's end, and its leaving, are known here as soon as they happen; else ranks have to ask.
+  // Whether a rank's death or departure is reported as soon as it happens. Otherwise ranks have to poll each other.
   virtual bool hears_at_once() const { return false; }
 
   virtual uint32_t new_inbox();
-  // Who hears what is told to the inbox; null: nobody any more.
+  // Delivers the inbox's notes to `peers`, or closes the inbox if that is null.
   void serve(uint32_t inbox, RemotePeers* peers);
-  // The process of a rank on this host; pid 0: the rank is on another.
+  // Registers the process of a rank. A pid of 0 means that the rank is on another host.
   virtual void introduce(int rank, ProcessId process) = 0;
 
   virtual void tell(int rank, const Note& note) = 0;
-  // Until what was told is on its way; not for long.
+  // Waits briefly until all notes have been sent.
   virtual void flush() = 0;
-  // What is known of the rank. One on another host is asked the question, now and then. silent: it is suspected.
+  // Returns a rank's liveness, and periodically sends `question` to one on another host. `silent` means suspected.
   virtual Life look_at(int rank, const Note& question) = 0;
-  // The address that was tried in vain and the likely cause, if something keeps bytes from the rank; else "".
+  // Returns the address that failed and the likely cause if the rank cannot be reached, otherwise "".
   virtual std::string trouble(int) { return ""; }
-  // It is alive: something has come from it.
+  // Records that something has arrived from the rank, which proves it alive.
   virtual void heard(int rank) = 0;
-  // Takes what others have told, where no thread of the link's does.
+  // Receives pending notes, for links that have no thread to do so.
   virtual void poll() = 0;
 
-  // ---- As the failure detector has them.
+  // ---- Queries of the failure detector.
   bool is_calm() const { return calm_; }
   liveness::Health health(int rank);
-  // Of all ranks but the unmet.
+  // Returns the health of every rank that has been contacted.
   std::vector<std::pair<int, liveness::Health>> healths();
   bool hears_majority_beyond(int ranks);
 
-  // Nothing waits for the rank any more, until it is in a new group with this one.
+  // Stops waiting for the rank until it is in a new group with this one.
   void give_up(int rank);
   void take_back(int rank);
-  // A group that has failed is being closed.
+  // Records that a group that has failed is being closed.
   void note_failed_group() { failed_group_ = true; }
 
  protected:
-  // These want the mutex held. Passes an event to the failure detector, and carries out what follows.
+  // Passes an event to the failure detector and runs the resulting actions. All protected methods need the mutex held.
   template <class Event>
   void detect(const Event& event) {
     detector_.handle(event, Deadline::now());
@@ -105,20 +106,20 @@ class Link {
   virtual bool is_transferring() const { return false; }
   liveness::Health health_of(int rank) const { return detector_.health(rank, Deadline::now()); }
   Life life_of(int rank) const;
-  // True at most once every timers::kQuestion.
+  // Rate-limits questions to a rank: returns true at most once every timers::kQuestion.
   bool take_turn_to_ask(int rank);
-  // Gives a note to its group; true if `answer` is to be sent back.
+  // Delivers a note to its group. Returns true if `answer` is to be sent back.
   bool take(const Note& note, Note& answer);
-  // Those to whom the group's failure is to be passed on now.
+  // Returns the ranks to which the group's failure is to be relayed now.
   std::vector<LinkAddress> take_relays(uint32_t inbox);
   bool has_given_up(int rank) const { return detector_.is_excluded(rank); }
   bool has_seen_failure() const { return failed_group_; }
-  // Before the note goes to that rank.
+  // Adjusts `note.left` before the note is sent to a rank that was given up.
   void amend(Note& note, int rank) const {
     if (note.left && has_given_up(rank)) note.left = Note::kWentOn;
   }
 
-  std::mutex mutex_;  // of what follows, and of what a link derived from this has
+  std::mutex mutex_;  // It guards what follows, and the state of derived classes.
   liveness::Detector detector_;
   uint32_t last_inbox_ = 0;
   std::atomic<int> size_;
@@ -126,18 +127,18 @@ class Link {
  private:
   struct Inbox {
     RemotePeers* peers = nullptr;  // null while the group is being made
-    std::vector<Note> early{};     // what has come meanwhile
+    std::vector<Note> early{};     // the notes that arrived before that
   };
 
   void run_actions();
-  // For the log and the monitor.
+  // Reports the start or end of a rank's silence to the log and the monitor.
   void report_silence(int rank);
   void report_end_of_silence(int rank, trace::Silence::State how);
 
   const int rank_;
   const liveness::Timeouts timeouts_;
   std::atomic<bool> failed_group_{false}, calm_{true};
-  std::map<int, int> reported_;  // the numbers in the job of those whose silence has been reported
+  std::map<int, int> reported_;  // world rank by link rank, of those reported as silent
   std::map<int, double> next_question_;
   std::map<uint32_t, Inbox> inboxes_;
 };

@@ -14,11 +14,11 @@ namespace pycoll {
 
 class Net {
  public:
-  // early_sends: what has been sent already of all that will be.
+  // Wraps a transport for one operation. `early_sends` holds those of its messages that have been sent already.
   Net(Transport& transport, Deadline deadline, EarlySends* early_sends = nullptr)
       : transport_(transport), deadline_(deadline), early_sends_(early_sends), rank_(transport.rank()) {}
 
-  // A subgroup: member i of it is rank members[i] here. This rank must be among them.
+  // Returns a subgroup whose member i is rank members[i] here. This rank must be among them.
   Net among(const std::vector<int>& members, EarlySends* early_sends = nullptr) const {
     Net net(transport_, deadline_, early_sends);
     net.rank_ = -1;
@@ -31,7 +31,7 @@ class Net {
     return net;
   }
 
-  // The same ranks, for messages of the host's memory.
+  // Returns the same group on the transport for host memory.
   Net of_host() const {
     Net net(transport_.of_host(), deadline_);
     net.rank_ = rank_;
@@ -41,14 +41,14 @@ class Net {
 
   int rank() const { return rank_; }
   int size() const { return members_.empty() ? transport_.size() : int(members_.size()); }
-  // What messages call a member.
+  // Returns a member's rank in the job, by which error messages name it.
   int world_rank(int member) const { return transport_.peers().world_rank(global(member)); }
   Pipeline pipeline() const { return transport_.pipeline(); }
   double round_trip() const { return transport_.round_trip(); }
   LinkSpeed speed() const { return transport_.speed(); }
 
-  // If one of these fails, nothing of the operation is under way any more: what it receives into may be on the caller's
-  // stack.
+  // Posts a send. If any post or wait fails, all transfers of the operation are abandoned, since their buffers may be
+  // on the caller's stack.
   Transport::Ticket post_send(int to, TypedBytes out) {
     if (early_sends_ && early_sends_->waits()) {
       assert(early_sends_->next().to == to && early_sends_->next().bytes.size() == out.size());
@@ -58,7 +58,7 @@ class Net {
     const Transport::Ticket label = note_post(to, 0, out.size());
     return label | or_abandon([&] { return transport_.post_typed(global(to), out, Traffic::collective); });
   }
-  // As Transport::post_header.
+  // Posts a short send that may travel with the next one, as Transport::post_header() does.
   Transport::Ticket post_header(int to, ConstBytes out) {
     transport_.account(out.size());
     const Transport::Ticket label = note_post(to, 0, out.size());
@@ -75,16 +75,16 @@ class Net {
     if (phases_) phases_->end_wait(peer);
     if (phases_ && (ticket & kIncoming)) phases_->received(peer);
   }
-  // The same for a peer's first message of the operation. After a Suspension, the ticket is to be waited for again.
+  // Waits for a peer's first message of the operation. After a Suspension, the ticket is to be waited for again.
   void await_arrival(Transport::Ticket ticket) {
     const Peers::Waiting waiting(transport_.peers(), Peers::Awaited::arrival);
     wait(ticket);
   }
-  // For the trace: all ranks are in the operation, and waits from now on are for their data.
+  // Records in the trace that all ranks have entered the operation, so later waits are for their data.
   void all_came() {
     if (phases_) phases_->all_came();
   }
-  // To be called before an exception while messages are under way.
+  // Abandons the messages in flight. Call it before throwing while there are any.
   void abandon() { transport_.abandon(); }
 
   void send(int to, TypedBytes out) { wait(post_send(to, out)); }
@@ -98,13 +98,13 @@ class Net {
 
   void offload(const Offload::Collective& collective) { transport_.offload->run(collective, transport_, deadline_); }
 
-  // Memory common to all members, or null; a subgroup of a transport has none.
+  // Returns the memory common to all members, or null; a subgroup of a transport has none.
   SharedMemory* shared() const { return members_.empty() ? transport_.shared() : nullptr; }
   SharedDevices* devices() const { return members_.empty() ? transport_.devices() : nullptr; }
   Deadline deadline() const { return deadline_; }
 
  private:
-  // Above the transport's own number, a ticket has its direction and its peer for the trace.
+  // The bits above the transport's own ticket hold the direction and the peer, for the trace.
   static constexpr int kPeerShift = 40;
   static constexpr Transport::Ticket kIncoming = Transport::Ticket(1) << (kPeerShift - 1);
   Transport::Ticket note_post(int member, Transport::Ticket direction, size_t bytes) {

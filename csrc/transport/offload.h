@@ -10,7 +10,7 @@ class Transport;
 
 class Offload {
  public:
-  // The arrays are as algo/collectives.h has them. An average is only summed.
+  // The arguments of one call, with arrays as in algo/collectives.h. An average is only summed.
   struct Collective {
     Kind kind;
     ConstBuffer in;
@@ -23,7 +23,7 @@ class Offload {
   static constexpr size_t kMostBytes = (1 << 30) - 1;  // MPI counts in int, and 16-bit floats are widened.
 
   virtual ~Offload() = default;
-  // To be called once the ranks have compared their calls. It raises as Transport::wait() does.
+  // Runs the collective, once the ranks have compared their calls. It raises as Transport::wait() does.
   virtual void run(const Collective& collective, Transport& transport, Deadline deadline) = 0;
 };
 

@@ -10,7 +10,7 @@
 namespace pycoll {
 namespace {
 
-constexpr double kMoment = 0.1;  // seconds that another rank gets to write down what it has begun to
+constexpr double kMoment = 0.1;  // seconds for another rank to finish writing its failure record
 
 }  // namespace
 

@@ -1,16 +1,16 @@
-// System calls on a process's descriptor, by their numbers: the headers that wheels are built with are older than they.
-// The numbers are the same on x86-64 and Arm. Both give -1 and errno where the kernel lacks them.
+// The pidfd system calls, made by number because wheels are built with older headers. The numbers are the same on
+// x86-64 and Arm. Both functions return -1 and set errno where the kernel lacks the call.
 #pragma once
 #include <unistd.h>
 
 namespace pycoll {
 
-// pidfd_open, Linux 5.3.
+// Calls pidfd_open (Linux 5.3).
 inline int open_pidfd(int pid) {
   return int(syscall(434, pid, 0));
 }
 
-// pidfd_getfd, Linux 5.6: a copy of that process's descriptor `fd`.
+// Duplicates the other process's descriptor `fd` with pidfd_getfd (Linux 5.6).
 inline int copy_from_pidfd(int pidfd, int fd) {
   return int(syscall(438, pidfd, fd, 0));
 }

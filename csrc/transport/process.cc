@@ -19,16 +19,16 @@
 namespace pycoll {
 namespace {
 
-constexpr std::chrono::milliseconds kSeldom{250};  // between two looks that cost more than a poll
-constexpr std::chrono::milliseconds kOften{40};    // the same, for one who is stopped
+constexpr std::chrono::milliseconds kSeldom{250};  // between two checks that cost more than a poll
+constexpr std::chrono::milliseconds kOften{40};    // between two checks for a stopped process
 
 struct Stat {
   char state = 0;  // 0: no such process
   uint64_t started = 0;
-  uint32_t program = 0;  // 0: not told
+  uint32_t program = 0;  // 0 if it is not reported
 
-  // Whether the process is another one, which was given the number of `id` after that had ended. Who could not read
-  // its own entry in /proc has no time of its start.
+  // Whether this is another process that has reused the pid of `id`. A process that could not read its own entry in
+  // /proc has no start time.
   bool is_newer_than(const ProcessId& id) const { return id.started != 0 && started != id.started; }
   bool shows_end_of(const ProcessId& id) const {
     return state == 0 || state == 'Z' || state == 'X' || is_newer_than(id);
@@ -36,14 +36,15 @@ struct Stat {
   bool shows_exec_of(const ProcessId& id) const { return program && id.program && program != id.program; }
 };
 
-// Another program has its code and its stack elsewhere. If addresses are not random or the hashes collide, only the
-// deadline tells. Ranks send the hash to each other, so it is too short to give the addresses away.
+// Hashes the code and stack addresses, which change with exec. If they are not random or the hashes collide, only the
+// deadline reveals an exec. Ranks exchange the hash, so it is too short to give the addresses away.
 uint32_t program_at(uint64_t code, uint64_t stack) {
   return stack ? uint32_t((code * 31 + stack) * 0x9e3779b97f4a7c15u >> 48) + 1 : 0;
 }
 
-// Fields of /proc/<pid>/stat behind the command, which may itself hold blanks and parentheses. None if the process is
-// there and they cannot be read: /proc is hidden or not mounted, or this process is out of file descriptors.
+// Parses the fields of /proc/<pid>/stat after the command, which may itself hold blanks and parentheses. Returns
+// nullopt if the process is there and they cannot be read: /proc is hidden or not mounted, or this process is out of
+// file descriptors.
 std::optional<Stat> stat_of(int pid) {
   std::ifstream file("/proc/" + std::to_string(pid) + "/stat");
   std::string line;
@@ -90,7 +91,7 @@ ProcessState state_of(ProcessId id) {
 }
 
 Process::Process(ProcessId id, Watch watch) : id_(id) {
-  if (watch == Watch::by_pidfd) pidfd_ = open_pidfd(id.pid);  // without it /proc answers
+  if (watch == Watch::by_pidfd) pidfd_ = open_pidfd(id.pid);  // Without a pidfd, /proc is used.
   const auto stat = stat_of(id.pid);
   gone_at_start_ = stat && (stat->state == 0 || stat->is_newer_than(id));
   if (stat && !id.program) id_.program = stat->program;

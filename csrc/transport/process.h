@@ -1,4 +1,4 @@
-// A process of this node: is it alive, stopped, or gone.
+// Finds out whether a process of this node is alive, stopped or gone.
 #pragma once
 #include <chrono>
 
@@ -6,35 +6,35 @@
 
 namespace pycoll {
 
-// Of the calling process.
+// Returns the identity of the calling process.
 ProcessId own_process();
 
 inline constexpr const char* kReplaced = "was replaced by another program (exec)";
 
-// stopped: by SIGSTOP. traced: held by a debugger.
+// The state of a process. `stopped` is by SIGSTOP, and `traced` by a debugger.
 enum class ProcessState : uint8_t { running, stopped, traced, died, replaced };
 
-// One look at a process, for which no descriptor is kept.
+// Inspects a process once, without keeping a descriptor for it.
 ProcessState state_of(ProcessId id);
 
 class Process {
  public:
   Process() = default;  // always alive: a rank that is a thread of this process, or one on another node
-  // A pidfd makes end() quicker, and takes a descriptor.
+  // How the process is watched. A pidfd makes end() faster, but costs a descriptor.
   enum class Watch { by_pidfd, by_proc };
   explicit Process(ProcessId id, Watch watch = Watch::by_pidfd);
   ~Process();
   Process(Process&& other) noexcept;
   Process& operator=(Process&& other) noexcept;
 
-  // How it came to its end, reaped or not; null while it runs.
+  // Returns how the process ended, whether or not it was reaped, or null while it runs.
   const char* end();
   bool stopped() const;  // SIGSTOP, a cgroup freezer, a debugger
-  // For how long it has been stopped or frozen, but not by a debugger; below 0 if it is not. All groups of the calling
-  // process count together, so that each does not wait anew. If none has looked for a while, perhaps because the caller
-  // was stopped itself, they begin anew.
+  // Returns how long the process has been stopped or frozen, other than by a debugger, or a negative number if it is
+  // not. All groups of the calling process share this timer. It restarts if none has checked for a while, perhaps
+  // because the caller was stopped too.
   double seconds_stopped() const;
-  // Whether that is at least so long. Looks now and then only.
+  // Whether the process has been stopped for at least `seconds`. It is inspected only periodically.
   bool stopped_for(double seconds);
 
  private:

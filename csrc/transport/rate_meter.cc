@@ -5,11 +5,11 @@
 namespace pycoll {
 namespace {
 
-// A sample has at least so many bytes, and takes at least this share of a round trip. A smaller one would show a rate
+// A sample has at least this many bytes, and takes at least this share of a round trip. A smaller one would show a rate
 // limiter's burst, or the error of the round trip.
 constexpr uint64_t kLeastBytes = 40 << 10;
 constexpr double kLeastTrips = 0.125;
-// Samples begin at most so often in a round trip, and at one of the last so many such moments.
+// Samples begin at most this often per round trip, and at one of the last kMarks such moments.
 constexpr double kMarksPerTrip = 4;
 constexpr size_t kMarks = 64;
 // A queue delays packets by this share of the round trip, and for longer than a delayed acknowledgement does.

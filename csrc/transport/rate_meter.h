@@ -9,15 +9,15 @@
 
 namespace pycoll {
 
-// It reads no clock and no socket, so tests can drive it. Times are in seconds.
+// An estimator of a link's rate. It reads no clock and no socket, so tests can drive it. Times are in seconds.
 class RateMeter {
  public:
-  // The system has just taken so many bytes for a peer. round_trip: to it, without queues; 0: not known yet.
+  // Records that the kernel has just accepted `bytes` for a peer. `round_trip` excludes queueing, and is 0 if unknown.
   void give(uint64_t bytes, double round_trip, double now);
-  // So many more of those have been acknowledged. queueing: by how much their round trips were longer.
+  // Records that `bytes` more were acknowledged. `queueing` is by how much their round trips exceeded the shortest.
   void arrive(uint64_t bytes, double queueing, double now);
 
-  // Bytes a second; 0 before the first sample.
+  // Returns the rate in bytes per second, or 0 before the first sample.
   double rate() const { return rate_; }
   // Whether the link has been full at about that rate.
   bool is_full() const { return rate_ > 0 && 2 * queued_rate_ >= rate_; }
@@ -25,7 +25,7 @@ class RateMeter {
  private:
   struct Mark {
     double time;
-    uint64_t given;  // before it
+    uint64_t given;  // bytes handed to the kernel before that time
   };
 
   std::deque<Mark> marks_;

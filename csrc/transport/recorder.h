@@ -33,10 +33,10 @@ class Recorder : public Transport {
   void set_pipeline(Pipeline pipeline) { pipeline_ = pipeline; }
   double round_trip() const override { return round_trip_; }
   void set_round_trip(double seconds) { round_trip_ = seconds; }
-  // From now on a short message comes with what this rank has sent in one as long, as it would from a peer that does
-  // the same. So signatures agree, and announced lengths are sound.
+  // Makes each short receive return what this rank last sent in a message of that length, as a symmetric peer would. So
+  // signatures agree, and announced lengths are valid.
   void mirror() { mirrors_ = true; }
-  // What a kernel would do at this point of the trace.
+  // Records the work that a kernel would do at this point of the trace.
   void note(Task task, size_t count);
 
  private:
@@ -45,7 +45,7 @@ class Recorder : public Transport {
   Pipeline pipeline_ = Transport::pipeline();
   double round_trip_ = 0;
   bool mirrors_ = false;
-  size_t handshake_bytes_ = 0;                     // of the first message, which later ones as long do not replace
+  size_t handshake_bytes_ = 0;                     // the first message's length; later ones as long do not replace it
   std::map<size_t, std::vector<std::byte>> sent_;  // the last short message of each length
   std::map<Ticket, Bytes> awaited_;                // short messages
   Peers peers_;

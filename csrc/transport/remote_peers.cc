@@ -80,8 +80,8 @@ bool RemotePeers::stopped(int rank) const {
   return on_this_node(rank) && node_->stopped(node_rank_[size_t(rank)]);
 }
 
-// How a rank of this node has gone is taken from the link where that tells, behind all that the rank said before.
-// The link also knows of one that lives and was expelled.
+// The end of a rank of this node is taken from the link where possible, so that it comes after the rank's last notes.
+// The link also knows of a live rank that was expelled.
 Life RemotePeers::life(int rank) {
   link_.poll();
   if (rank == this->rank()) return Peers::life(rank);
@@ -148,7 +148,7 @@ void RemotePeers::leave() {
   }
 }
 
-// Over a polled link, ranks of other nodes ask for it.
+// Over a polled link, ranks of other nodes ask instead of being told.
 bool RemotePeers::awaits_leave(int rank) {
   if (links_ != View::Links::polled) return is_in_touch(rank) || view_.is_witness_of(this->rank(), rank);
   return !has_failed() && on_this_node(rank) && node_->life(node_rank_[size_t(rank)]) != Life::gone;
@@ -172,7 +172,7 @@ void RemotePeers::hear(const Note& note) {
   if (note.status[0]) statuses_[note.member] = note.status;
 }
 
-// A question about another member is one to its witness.
+// A question about another member asks this rank as that member's witness.
 void RemotePeers::answer(Note& note) const {
   const int about = links_ == View::Links::sparse && note.member >= 0 && note.member < size() ? note.member : rank();
   note.left = has_left(about);
@@ -218,7 +218,7 @@ void RemotePeers::tell_others(Note& note) {
   }
   if (links_ == View::Links::sparse) return;
   for (int peer = 0; peer < size(); ++peer) {
-    if (peer == rank() || on_this_node(peer)) continue;  // these hear it from the node
+    if (peer == rank() || on_this_node(peer)) continue;  // These learn of it through shared memory.
     note.inbox = address(peer).inbox;
     link_.tell(address(peer).rank, note);
   }
@@ -230,10 +230,10 @@ void RemotePeers::announce(const Failure& failure) {
   note.kind = Note::Kind::failure;
   note.failure.write(failure);
   tell_others(note);
-  link_.flush();  // this process may end at once
+  link_.flush();  // This process may end at once.
 }
 
-// How many collectives each has begun. Until it answers, that is not known.
+// Asks the ranks how many collectives they have begun. Each count is unknown until its rank answers.
 void RemotePeers::ask_all() {
   for (int peer = 0; peer < size(); ++peer) {
     if (on_this_node(peer) || peer == rank() || !is_in_touch(peer)) continue;

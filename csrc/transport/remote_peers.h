@@ -14,7 +14,7 @@ namespace pycoll {
 
 class RemotePeers final : public Peers {
  public:
-  // Member i has addresses[i]. `node`: what the ranks of this node know of each other, or null.
+  // Sets up a group whose member i has addresses[i]. `node` is the shared state of this node's ranks, or null.
   RemotePeers(Link& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
               std::shared_ptr<Peers> node);
   ~RemotePeers() override;
@@ -48,35 +48,35 @@ class RemotePeers final : public Peers {
   bool is_excluded() const override { return excluded_; }
 
   const LinkAddress& address(int rank) const { return addresses_[size_t(rank)]; }
-  // The member that has this rank in the link, or -1.
+  // Returns the member that has this rank in the link, or -1.
   int member_at(int link_rank) const {
     return size_t(link_rank) < member_at_.size() ? member_at_[size_t(link_rank)] : -1;
   }
-  // The same; null if none has, or it has left.
+  // Returns the member that has this rank in the link, or null if there is none or it has left.
   const Member* find_member(int link_rank) const;
-  // Also if only this node knows so far.
+  // Whether the group has failed, even if only this node knows so far.
   bool has_failed() const { return failed() || (node_ && node_->failed()); }
-  // The transport has found that the rank has ended.
+  // Raises the failure for a rank that the transport has found dead.
   [[noreturn]] void lose(int rank);
-  // The rank lives, but a connection with it is lost.
+  // Raises the failure for a live rank to which a connection was lost.
   [[noreturn]] void disconnect(int rank, const std::string& why) {
     fail(end_of(rank, concat("is cut off: a connection with it broke (", why, ")")));
   }
-  // Whether messages that a rank sent before its end may still come. Where that is not known, they get a moment.
+  // Whether messages that a rank sent before its end may still come. Where that is not known, they get a grace period.
   enum class Coming { no, yes, unknown };
   void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
   // Whether some rank of another node has ended without leaving.
   bool has_lost() const { return !link_.is_calm() && first_lost() >= 0; }
-  // Something has come from the rank.
+  // Records that something has arrived from the rank.
   void heard(int rank);
-  // Data have arrived, here or at the rank. Any thread may say so.
+  // Records that data have arrived here or at the rank. It is thread-safe.
   void note_progress(int rank, Traffic traffic, Moved moved);
   bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
 
-  // For the link, on any thread: what a peer tells, and what one that asks is told.
+  // Takes a peer's note; answer() fills in the reply to its question. The link calls both, on any thread.
   void hear(const Note& note);
   void answer(Note& note) const;
-  // Of a sparse group, and only at the first call: the neighbours to which this rank passes a failure on.
+  // Returns the neighbours to which this rank relays a failure. It is empty except at the first call in a sparse group.
   std::vector<LinkAddress> take_relays();
 
  private:
@@ -98,7 +98,8 @@ class RemotePeers final : public Peers {
   struct AwaitedMessage {
     double awaited = 0, advanced = 0;
 
-    // Ranks come to their calls at different times. Messages that begin much later could follow each other for ever.
+    // Returns when the message advanced, or 0 if it was first awaited long after `begin`. Ranks arrive at different
+    // times, but a series of later messages must not extend a wait for ever.
     double advanced_for(double begin, double timeout) const { return awaited <= begin + timeout / 2 ? advanced : 0; }
   };
   // A member's last answer. The times are by this rank's clock, and no later than the true ones.
@@ -108,7 +109,7 @@ class RemotePeers final : public Peers {
     uint32_t started = 0;
     bool is_transferring = false;
   };
-  // The last time that all were asked how far they are.
+  // The last round of asking all ranks for their progress.
   struct Round {
     uint32_t operation = 0;
     double asked = 0, due = 0;
@@ -117,7 +118,7 @@ class RemotePeers final : public Peers {
 
   bool on_this_node(int rank) const { return node_rank_[size_t(rank)] >= 0; }
   liveness::Health health(int rank) const { return link_.health(address(rank).rank); }
-  // Whether this rank tells or asks that one what it tells or asks all.
+  // Whether the rank is among those that get this rank's notes and questions to all.
   bool is_in_touch(int rank) const { return links_ != View::Links::sparse || health(rank).is_in_touch(); }
   std::vector<int> find_node_ranks() const;
   View make_view() const;
@@ -154,18 +155,18 @@ class RemotePeers final : public Peers {
   const std::vector<LinkAddress> addresses_;
   const std::shared_ptr<Peers> node_;
   const View::Links links_;
-  const std::vector<int> node_rank_;  // of each rank; -1: it is on another node
-  std::vector<int> member_at_;        // of each rank of the link; -1: it is no member
-  int next_ = 0;                      // to be looked at, where any rank is waited for
+  const std::vector<int> node_rank_;  // by rank; -1 for ranks of other nodes
+  std::vector<int> member_at_;        // by rank of the link; -1 for non-members
+  int next_ = 0;                      // the next rank to check in a wait for any source
   std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
-  Signature agreed_;         // of the last operation that all have begun
-  uint32_t operations_ = 0;  // that all have begun
+  Signature agreed_;         // the signature of the last operation that all have begun
+  uint32_t operations_ = 0;  // how many operations all have begun
   Round round_;
   Latest progressed_;               // when the group's collectives last moved data, here or between other ranks
-  Latest attended_;                 // when this rank was last in one
-  std::vector<Messages> messages_;  // of each rank
+  Latest attended_;                 // when this rank was last in a collective
+  std::vector<Messages> messages_;  // by rank
   std::atomic<bool> excluded_{false}, relayed_{false};
-  mutable std::mutex mutex_;  // It guards what follows. The link holds its own mutex first, so is not called under it.
+  mutable std::mutex mutex_;  // It guards what follows. The link locks its own first, so is not called under this.
   View view_;
   std::map<int, std::string> statuses_;
   std::map<int, Report> reports_;

@@ -1,6 +1,5 @@
 // How RemotePeers tells a slow operation from a hung one. A collective advances while its data arrive anywhere in the
-// group, and ranks learn that from each other's answers. It has only so many data, so a hung one does not go on for
-// ever.
+// group, and ranks learn that from each other's answers. Its data are finite, so a hung one does not go on for ever.
 #include <algorithm>
 #include <cmath>
 
@@ -98,7 +97,7 @@ bool RemotePeers::is_round_over() const {
 }
 
 // The progress of others does not excuse a rank that is silent, or that has not begun the collective. The latter's time
-// counts from when it left the one before, or a message that it was in. Messages extend their own deadlines.
+// counts from when it left the previous collective, or a message transfer. Messages extend their own deadlines.
 bool RemotePeers::is_overdue(Deadline deadline) {
   if (awaited() == Awaited::message) return deadline.passed();
   const double now = Deadline::now();

@@ -11,7 +11,7 @@ namespace {
 
 namespace timers = liveness::timers;
 
-constexpr int kLooks = 16;  // at ranks of other nodes in one look around, where any is waited for
+constexpr int kLooks = 16;  // remote ranks sampled per check of a wait for any source
 
 }  // namespace
 
@@ -90,7 +90,7 @@ void RemotePeers::carry_out(const View::Action& action, const std::function<bool
   }
 }
 
-// The node knows of a rank's end before the messages have come that it sent by this transport.
+// Shared memory shows a rank's end before its last messages over this transport have arrived.
 void RemotePeers::check_node(const std::vector<int>& awaited, const std::function<bool()>& ready) {
   const bool any = is_any(awaited);
   const auto ready_or_coming = [&] {
@@ -106,7 +106,7 @@ void RemotePeers::check_node(const std::vector<int>& awaited, const std::functio
     node_->check(any ? awaited : node_ranks(awaited), ready_or_coming);
 }
 
-// Of a rank that has left or ended: whether messages that it sent before may still come.
+// Whether the last messages of a rank that has left or ended may still arrive.
 bool RemotePeers::is_coming(int rank) {
   if (const Coming coming = coming_(rank); coming != Coming::unknown) return coming == Coming::yes;
   const bool left_node = on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]);
@@ -162,7 +162,7 @@ bool RemotePeers::is_behind(int rank) const {
   return theirs && int32_t(*started(this->rank()) - *theirs) > 0;
 }
 
-// Ranks that have not come to the collective under way, or do not say: whoever is waited for may wait for them.
+// Returns the ranks that have not reached the current collective or do not answer. The awaited rank may wait for them.
 std::vector<int> RemotePeers::behind() {
   std::vector<int> late;
   if (!in_collective()) return late;

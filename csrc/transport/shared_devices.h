@@ -9,7 +9,7 @@ class SharedDevices {
  public:
   virtual ~SharedDevices() = default;
 
-  // At the start of an operation for which ranks have not shown each other an arrival.
+  // Synchronizes the start of an operation for which the ranks have not exchanged an Arrival.
   virtual void begin(Deadline deadline) = 0;
   // Enqueues a collective on the operation's stream. Every rank calls it.
   virtual void run(const DeviceRouting& routing, Deadline deadline) = 0;

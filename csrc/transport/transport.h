@@ -1,4 +1,4 @@
-// What moves bytes between ranks. Knows no element types.
+// The interface that moves bytes between ranks. It does not interpret elements.
 #pragma once
 #include <algorithm>
 #include <atomic>
@@ -22,20 +22,20 @@ class SharedDevices;
 class SharedMemory;
 class Wakeup;
 
-// Steps of collectives and the users' own send/recv travel apart: a send that waits for its receive cannot hold up an
-// allreduce. So does what survivors of a failure tell each other, of which abandon() leaves alone what is under way.
+// The traffic classes, which do not block each other: a send that waits for its receive cannot hold up an allreduce.
+// `membership` carries the messages of a failure's survivors, which abandon() leaves alone.
 enum class Traffic : uint8_t { collective, p2p, membership };
 inline constexpr int kTraffics = 3;
 
 // A group's collectives cycle through this many tags, which also limits how many are in flight.
 inline constexpr uint32_t kTags = 16;
 
-// From this round-trip time on, in seconds, the number of rounds dominates the time of an operation.
+// The round trip, in seconds, from which the number of rounds dominates the time of an operation.
 inline constexpr double kHighRoundTrip = 0.002;
 
 // The slowest link between a group's hosts, as init() has measured and rounded it. It is the same on all ranks.
 struct LinkSpeed {
-  double rate = 512e6;         // bytes a second; the default stands for every link that is faster
+  double rate = 512e6;         // bytes per second; the default stands for every link that is faster
   double round_trip = 0;       // seconds, without queues
   bool is_lower_bound = true;  // The link may be many times as fast, since TCP's window may have limited the probe.
   double learned = 0;          // The rate that the group's calls have shown since, or 0. See comm/learned_link.h.
@@ -44,11 +44,12 @@ struct LinkSpeed {
 
   // A shorter segment would lose more than a few percent of a link to headers and to packets that are not full.
   static constexpr size_t kMinSegment = 4 << 10;
-  // To cut a message finer than this costs more than the overlap saves: it would travel for less than 2 ms.
+  // Returns the shortest useful segment. A shorter one costs more than the overlap saves, since it would travel for
+  // less than 2 ms.
   size_t least_segment() const { return std::clamp(size_t(rate * 2e-3), kMinSegment, size_t(16 << 10)); }
 };
 
-// How a long array is best cut on its way: segments of at most `bytes` bytes, `depth` of them under way each way.
+// How to pipeline a long array: in segments of at most `bytes` bytes, with `depth` of them in flight each way.
 struct Pipeline {
   size_t bytes, depth;
   size_t least = 16 << 10;  // To cut a message finer than this costs more than the overlap saves.
@@ -65,8 +66,9 @@ struct TypedBytes : ConstBytes {
   TypedBytes(BasicBuffer<Byte> array) : TypedBytes(array.span(), array.dtype) {}
 };
 
-// Messages between two ranks arrive in the order posted, per traffic class and tag; sender and receiver agree on the
-// byte count. A message for which no receive is posted does not hold up those of other tags.
+// Nonblocking sends and receives among a group's ranks. Messages between two ranks arrive in the order posted, per
+// traffic class and tag; sender and receiver agree on the byte count. A message for which no receive is posted does not
+// hold up those of other tags.
 class Transport {
  public:
   using Ticket = uint64_t;  // below 2^39
@@ -82,58 +84,59 @@ class Transport {
   int size() const { return size_; }
   virtual std::string name() const = 0;
   virtual Pipeline pipeline() const { return {256 << 10, 2}; }
-  // A longer message is better not sent before the ranks have compared their calls.
+  // Returns the longest message that should be sent before the ranks have compared their calls.
   virtual size_t longest_early_send() const { return SIZE_MAX; }
   // Whether its messages are encrypted.
   virtual bool is_secure() const { return false; }
-  // Whether nothing else may carry them between machines, even if the user names it.
+  // Whether no unencrypted transport may carry the group's messages between machines, even if the user names one.
   virtual bool forbids_plaintext() const { return false; }
-  // Whose memory it can send from and receive into.
+  // Whether it can send from and receive into this device's memory.
   virtual bool takes(Device device) const { return device.is_host(); }
-  // Seconds that a message takes there and back between the farthest ranks, the same on all; 0: too short to matter.
+  // Returns the round trip in seconds between the farthest ranks, the same on all, or 0 if it is too short to matter.
   // The order of some sums depends on it. Over MPI it is 0.
   virtual double round_trip() const { return 0; }
-  // What the defaults and the lengths of segments follow.
+  // Returns the link speed, from which defaults and segment lengths are derived.
   virtual LinkSpeed speed() const { return speed_; }
   void set_speed(LinkSpeed speed) { speed_ = speed; }
-  // Of what this rank sends to distant peers. Only TCP feeds it.
+  // Returns the meter of this rank's sends to distant peers. Only TCP feeds it.
   const RateMeter& meter() const { return meter_; }
-  // What carries the host's memory between the same ranks. The two must not both have messages under way to one peer,
-  // or from one.
+  // Returns the transport for host memory between the same ranks. The two must not both have messages under way to one
+  // peer, or from one.
   virtual Transport& of_host() { return *this; }
 
-  // The messages of Traffic::collective that are posted from now on have this tag, which is below tags().
+  // Sets the tag, below tags(), of the collective messages that are posted from now on.
   void set_tag(uint32_t tag) { tag_ = tag; }
   uint32_t tag_of(Traffic traffic) const { return traffic == Traffic::collective ? tag_ : 0; }
-  // Of the collectives in flight. A transport that queues messages sends those of older ones first.
+  // Sets the tag of the oldest collective in flight. A transport that queues messages sends older collectives first.
   void set_oldest_tag(uint32_t tag) { oldest_tag_ = tag; }
-  // It is kTags or 1, and the same on all ranks.
+  // Returns the number of tags, which is kTags or 1 and the same on all ranks.
   virtual uint32_t tags() const { return 1; }
 
-  // The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is completed once.
+  // Starts a send. The memory must stay valid until wait() returns for the ticket, or test() says true. Each ticket is
+  // completed once.
   virtual Ticket post_send(int peer, ConstBytes bytes, Traffic traffic) = 0;
-  // The same for a message whose type may let an encrypted link compress it.
+  // Starts a send whose element type may let an encrypted link compress it.
   virtual Ticket post_typed(int peer, TypedBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
-  // The same for a short message, where the next call sends another to the same peer: the two may travel together.
+  // Starts a short send that may travel together with the one that the next call posts to the same peer.
   virtual Ticket post_header(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
-  // The same for one of many short messages: it may stay here until the next test() or wait, and travel with others.
+  // Starts one of many short sends, which may be held until the next test() or wait and travel together.
   virtual Ticket post_batched(int peer, ConstBytes bytes, Traffic traffic) { return post_send(peer, bytes, traffic); }
   // Whether a header and a user's message of this size would be sent without waiting. False if that is not known.
   virtual bool has_room(int /*peer*/, size_t /*bytes*/) { return false; }
   virtual Ticket post_recv(int peer, Bytes bytes, Traffic traffic) = 0;
-  // The peers that may have sent a user's message for which no receive is posted.
+  // Returns the peers that may have sent a user's message for which no receive is posted.
   virtual std::vector<int> senders() { return {}; }
-  // Raises Timeout at the deadline, PeerFailed if the peer is gone, TransportError otherwise.
+  // Waits for a transfer. Raises Timeout at the deadline, PeerFailed if the peer is gone, TransportError otherwise.
   virtual void wait(Ticket ticket, Deadline deadline) = 0;
-  // Moves what can be moved without waiting; true once, when the ticket is complete.
+  // Advances transfers without blocking. Returns true, only once, when the ticket is complete.
   virtual bool test(Ticket ticket) = 0;
-  // The same for a rank that waits for another transport.
+  // Advances transfers without blocking, for a rank that waits on another transport.
   virtual void progress() {}
-  // From now on, messages over `node` also end the sleeps in this transport's waits. False if they cannot.
+  // Makes messages over `node` also wake this transport's waits. Returns false if that is unsupported.
   virtual bool watch_node(Transport& /*node*/) { return false; }
   // Waits until ready(), which may post and test; `peer` is who it waits for. Raises as wait() does.
   virtual void wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) = 0;
-  // Called again and again by every wait: moves on what is under way beside what is waited for. It must not wait.
+  // Sets a hook that every wait calls repeatedly to advance other operations. The hook must not block.
   void set_progress_hook(std::function<void()> hook) { progress_hook_ = std::move(hook); }
   void run_progress_hook() const {
     if (progress_hook_) progress_hook_();
@@ -144,27 +147,29 @@ class Transport {
   // them. Other memory is still used only if core/memory_owner.h keeps it alive. Only the survivors' messages go on.
   virtual void abandon() = 0;
 
-  // What the ranks know of each other's life.
+  // Returns the liveness and status of the ranks.
   virtual Peers& peers() = 0;
-  // Memory that all ranks can read in place, or null.
+  // Returns the memory that all ranks can read in place, or null.
   virtual SharedMemory* shared() { return nullptr; }
-  // The same where arrays are in the memory of devices.
+  // Returns the devices whose buffers all ranks can reach, or null.
   virtual SharedDevices* devices() { return nullptr; }
-  // Notified when a message of the users' may have moved on, or null where nobody does: then it is to be tested for.
+  // Returns what is notified when a point-to-point message may have advanced, or null if it has to be polled.
   virtual Wakeup* wakeup() { return nullptr; }
-  // Null where messages are never compressed.
+  // Returns the compressor, or null where messages are never compressed.
   virtual std::shared_ptr<Compressor> compression() const { return nullptr; }
-  // Collective, at the start: ranks that share a machine try out what it is like. Says what was found.
+  // Probes the machine that the ranks share, and describes the findings. All ranks call it at the start.
   virtual std::string warm_up(Deadline deadline) {
     (void)deadline;
     return "";
   }
 
-  // Bytes that this rank sent, or that peers read in its memory. Any thread may ask; one at a time accounts.
+  // Returns the bytes that this rank has sent or peers have read in its memory. Any thread may call it, but only one at
+  // a time account().
   uint64_t wire_bytes() const { return wire_bytes_.load(std::memory_order_relaxed); }
   void account(size_t bytes) { wire_bytes_.store(wire_bytes() + bytes, std::memory_order_relaxed); }
 
-  // Null unless MPI has started the ranks. It is set on all of them, before a communicator gets the transport.
+  // The MPI library's own collectives; null unless MPI has started the ranks. It is set on all of them, before a
+  // communicator gets the transport.
   std::shared_ptr<Offload> offload;
 
  protected:

@@ -1,29 +1,28 @@
-// How a thread sleeps until there may be something to do for it: an eventcount.
+// An eventcount, on which a thread sleeps until there may be work for it.
 #pragma once
 #include <cstddef>
 
 namespace pycoll {
 
-// One thread waits; any may notify it.
+// An eventcount on which one thread waits, and which any thread may notify.
 class Wakeup {
  public:
   virtual ~Wakeup() = default;
 
-  // What is stored and notified of after this ends the wait() that follows. What was stored before is to be looked for
-  // between the two.
+  // Prepares a wait(), which any later notification ends. The caller checks for earlier work between the two calls.
   virtual void prepare() = 0;
-  // Sleeps until a notification since prepare(), at most so long. True if there was one.
+  // Sleeps for at most `seconds` until a notification since prepare(). Returns true if there was one.
   virtual bool wait(double seconds) = 0;
-  // For who tests many transfers of a transport in turn: after move(), only those are worth a test that may be done.
+  // Advances all transfers at once, after which only those that may_be_done() are worth testing.
   virtual void move() {}
   virtual bool may_be_done(size_t /*ticket*/) const { return true; }
-  // For work that was made known under a lock which the thread takes between prepare() and wait(). It also
+  // Wakes the thread for work that was published under a lock which it takes between prepare() and wait(). It also
   // wakes a thread that sleeps in a wait of the transport, which then runs the progress hook.
   virtual void notify() = 0;
-  // For the progress hook: the transport's next sleep is to be short, since another transport has work under way.
+  // Shortens the transport's next sleep. The progress hook calls it while another transport has work in flight.
   virtual void shorten_sleep() {}
 
-  // For a thread that sleeps in another transport. While a PipeSleep is on, notifications write to this pipe.
+  // Opens a pipe for a thread that sleeps in another transport. While a PipeSleep is on, notifications write to it.
   virtual int open_pipe() { return -1; }
   enum class PipeSleep { operation, engine };
   virtual void set_sleep(PipeSleep, bool /*is_on*/) {}

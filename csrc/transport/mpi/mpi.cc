@@ -28,7 +28,7 @@ struct Tuning {
   size_t eager, piece, window;  // as MpiQueue::Limits
   int spins;                    // as wait_for_mpi()
 };
-// In the order of MpiNetwork.
+// The tunings, in the order of MpiNetwork.
 constexpr Tuning kTunings[] = {
     // Eager pieces keep a slow link full.
     {{kEagerPiece, 16}, kBuffered, kLongPiece, 4 << 20, 5},
@@ -40,7 +40,7 @@ constexpr Tuning kTunings[] = {
     // Eager pieces need no confirmation, and a few of them stay in the cache between their two copies.
     {{kLongPiece, 2, kLeastLongSegment}, SIZE_MAX, kLongPiece, 4 * kEagerPiece, 5},
 };
-constexpr uint32_t kPostsPerCollection = 64;  // between two looks at abandoned requests
+constexpr uint32_t kPostsPerCollection = 64;  // between two collections of abandoned requests
 // A shorter sleep takes about as long as the timer's slack. The longest bounds the harm of a rate that was probed too
 // low.
 constexpr double kShortestPause = 100e-6, kLongestPause = 5e-3;  // seconds
@@ -307,9 +307,9 @@ void MpiTransport::abandon() {
   link_.release_abandoned();
 }
 
-// What MPI's error means: the peer's end, or something else.
+// Raises an MPI error as the peer's death if it was one, and otherwise as TransportError.
 void MpiTransport::fail(int peer, int code, const char* what) {
-  // Where the peer's memory was read, it goes a little before its process does.
+  // A dying peer's memory becomes unreadable shortly before its process is gone.
   for (const Deadline deadline = Deadline::after(kDying); !deadline.passed(); rest(1e-3)) {
     peers_.check({peer}, [] { return false; });
     if (peer_lost(code)) break;

@@ -17,15 +17,15 @@ namespace pycoll {
 
 class MpiTransport final : public Transport, public DeviceMemory {
  public:
-  // All members must agree on `network` and `all_zero_copy`.
+  // The network class and the zero-copy settings. All members must agree on `network` and `all_zero_copy`.
   struct Mode {
     MpiNetwork network;
     bool zero_copy;  // MPI receives straight into the caller's arrays, and may still write to them after a failure.
     bool all_zero_copy;
   };
 
-  // Member i, in rank order, has addresses[i] of the link. `node`: what the ranks of this node know of each other, or
-  // null.
+  // Creates the transport of a group whose member i has addresses[i] on the link. `node` is the shared state of this
+  // node's ranks, or null.
   MpiTransport(MpiLink& link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
                std::shared_ptr<Peers> node, Mode mode);
   ~MpiTransport() override;
@@ -53,7 +53,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   using Transfer = MpiQueue::Transfer;
   using Direction = MpiQueue::Direction;
 
-  // The further tags of collectives follow the traffic classes.
+  // Returns a queue's index in `queues_`. The extra tags of collectives come after the traffic classes.
   size_t index_of(int peer, Traffic traffic, Direction direction, uint32_t tag = 0) const {
     const size_t kind = tag ? kAllTraffics - 1 + tag : size_t(traffic);
     return 2 * (kind * size_t(size()) + size_t(peer)) + size_t(direction);
@@ -83,7 +83,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   MpiQueue* deciding_ = nullptr;     // the last one that is_deciding()
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
-  uint64_t pieces_ = 0, pieces_seen_ = 0;  // that have come or gone; the same at the last has_moved()
+  uint64_t pieces_ = 0, pieces_seen_ = 0;  // pieces finished so far, and at the last has_moved()
   uint32_t posts_ = 0;
 };
 

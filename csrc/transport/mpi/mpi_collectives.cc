@@ -10,7 +10,7 @@ namespace {
 constexpr int kSpins = 5;
 constexpr size_t kScratchKept = 32 << 20;
 
-// 16-bit floats have been widened.
+// Returns the MPI datatype for a reduction. 16-bit floats have been widened already.
 MPI_Datatype datatype_of(DType dtype) {
   switch (dtype) {
     case DType::f32: return MPI_FLOAT;
@@ -68,7 +68,7 @@ void set_counts(const Layout& layout, size_t unit, std::vector<int>& counts, std
   }
 }
 
-// Peers that have closed have done their part, although this rank may not have seen it yet.
+// Raises if a peer has failed. Peers that have closed have done their part, even if this rank has not seen it yet.
 void check_peers(Peers& peers, const std::function<bool()>& ready = [] { return false; }) {
   for (int peer = 0; peer < peers.size(); ++peer)
     if (peer != peers.rank() && !peers.has_closed(peer)) return peers.check({kAnySource}, ready);

@@ -12,8 +12,8 @@ namespace pycoll {
 
 class MpiCollectives final : public Offload {
  public:
-  // `ranks` are the members' in the link. `hash` is the same on all of them, and tells groups apart. With `zero_copy`,
-  // MPI gets the caller's arrays, and may still access them after a failure.
+  // Sets up the collectives of a group whose members have `ranks` in the link. `hash` is the same on all of them, and
+  // tells groups apart. With `zero_copy`, MPI gets the caller's arrays, and may still access them after a failure.
   MpiCollectives(MpiLink& link, std::vector<int> ranks, uint32_t hash, bool zero_copy)
       : link_(link), ranks_(std::move(ranks)), hash_(hash), zero_copy_(zero_copy) {}
   ~MpiCollectives() override { close(false); }
@@ -23,12 +23,12 @@ class MpiCollectives final : public Offload {
   void close(bool has_failed);
 
  private:
-  // What MPI uses until its request completes.
+  // The arguments that MPI uses until its request completes.
   struct Arguments {
     const std::byte* in = nullptr;
     std::byte* out = nullptr;
     std::shared_ptr<void> owners[2];
-    std::vector<int> counts[2], offsets[2];  // of Collective::layout and Collective::received
+    std::vector<int> counts[2], offsets[2];  // for Collective::layout and Collective::received
     MPI_Request request = MPI_REQUEST_NULL;
   };
 

@@ -13,14 +13,14 @@ namespace {
 
 constexpr int kTag = 1;              // see mpi_link.cc
 constexpr int kYields = 1000;        // before the first rest
-constexpr double kLookAtEnd = 0.02;  // seconds between two looks around
+constexpr double kLookAtEnd = 0.02;  // seconds between two checks of the peer
 constexpr double kStopped = 10;      // seconds that a stopped process gets to go on
 
 std::string end_of(int rank) {
   return concat("rank ", rank, " exited or was killed before the others were done");
 }
 
-// Until both requests are done; the message comes from `rank`.
+// Waits until both requests are done, and returns the obstacle or "". The receive is from `rank`.
 std::string wait_for(MpiLink& link, int rank, MPI_Request (&requests)[2], Deadline deadline) {
   const auto ended = [&] {  // 1, 0, or -1 for an error
     const std::lock_guard lock(link.mutex());
@@ -56,7 +56,7 @@ std::string wait_for(MpiLink& link, int rank, MPI_Request (&requests)[2], Deadli
 
 }  // namespace
 
-// After the last round, all have heard of all.
+// Runs a dissemination barrier, after whose last round every rank has heard from all.
 std::string last_barrier(MpiLink& link, double seconds) {
   const Deadline deadline = Deadline::after(seconds);
   const pattern::Dissemination graph{link.rank(), link.size()};

@@ -1,4 +1,4 @@
-// The end of MPI. MPI_Finalize waits for every rank, whatever has become of it; so ranks first meet where they can see.
+// A barrier before MPI_Finalize, which would wait even for dead ranks. This barrier can detect them.
 #pragma once
 #include <string>
 
@@ -6,8 +6,8 @@ namespace pycoll {
 
 class MpiLink;
 
-// Collective over the link. "" once all have come or the seconds are over, else who will not come: "rank 2 exited or
-// was killed before the others were done". By default it waits for as long as all live.
+// Waits for all ranks of the link, by default for as long as they live. Returns "" once all have arrived or `seconds`
+// are over, otherwise the obstacle: "rank 2 exited or was killed before the others were done".
 std::string last_barrier(MpiLink& link, double seconds = 3e9);
 
 }  // namespace pycoll

@@ -24,20 +24,20 @@ namespace {
 
 // The last barrier has tag 1, the probe 2, and inboxes those that follow.
 constexpr int kNoteTag = 0;
-constexpr double kRest = 0.02;  // seconds between two looks of the thread
+constexpr double kRest = 0.02;  // seconds between two polls of the thread
 
 using liveness::Detector;
 
 thread_local bool is_listener = false;
 
-// MPI_Comm_rank or MPI_Comm_size.
+// Returns the result of MPI_Comm_rank or MPI_Comm_size.
 int number_of(MPI_Comm comm, int (*query)(MPI_Comm, int*)) {
   int number = 0;
   check_mpi(funneled([&] { return query(comm, &number); }), "mpi");
   return number;
 }
 
-// MPI_Finalize calls it first, whoever has called that.
+// Ends the link at the start of MPI_Finalize, whoever has called that.
 int before_finalize(MPI_Comm, int, void* link, void*) {
   const std::string obstacle = static_cast<MpiLink*>(link)->end();
   if (obstacle.empty()) return MPI_SUCCESS;
@@ -143,7 +143,7 @@ void MpiLink::listen() {
     listening_ = false;
   };
   try {
-    std::thread(answer_all).detach();  // which a fork of the process can destroy
+    std::thread(answer_all).detach();  // detached, so that a forked child can destroy the link
   } catch (const std::system_error& refused) {
     throw TransportError(
         concat("mpi: rank ", rank(), " could not start the thread that answers other hosts: ", refused.what()));
@@ -167,9 +167,9 @@ void MpiLink::flush() {
 void MpiLink::send(int rank, const Note& note) {
   Outgoing& sent = outgoing_.emplace_back(Outgoing{note, MPI_REQUEST_NULL});
   amend(sent.note, rank);
-  // Synchronous: done when it has arrived. Of others MPI says so while they still wait for a connection.
+  // A synchronous send completes on arrival. Other sends complete while they still wait for a connection.
   if (MPI_Issend(&sent.note, int(sizeof sent.note), MPI_BYTE, rank, kNoteTag, comm_, &sent.request) != MPI_SUCCESS)
-    outgoing_.pop_back();  // it has died
+    outgoing_.pop_back();  // The rank has died.
 }
 
 void MpiLink::poll() {
@@ -213,8 +213,8 @@ void MpiLink::listen_for_notes() {
     return MPI_Test(&sent.request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done;
   });
   take_deaths();
-  // Asked for, not waited for by a receive from any rank: one of these may never end, in Open MPI 5.0 after a death, in
-  // MPICH 4 over UCX though a note has come. The mutex keeps other threads from it, and not every MPI has MPI_Improbe.
+  // Notes are probed for, since a receive from any source may never complete: in Open MPI 5.0 after a death, and in
+  // MPICH 4 over UCX even though a note has come. The mutex keeps other threads out, and not every MPI has MPI_Improbe.
   for (;;) {
     int there = 0;
     MPI_Status status;
@@ -226,7 +226,7 @@ void MpiLink::listen_for_notes() {
   }
 }
 
-// ULFM holds up what may come from any rank until it is told that a death was heard.
+// ULFM blocks receives from any source until each death has been acknowledged.
 void MpiLink::take_deaths() {
 #if defined(OPEN_MPI) && defined(MPIX_ERR_PROC_FAILED)  // MPICH 5.0 has these calls, and aborts in them
   // Open MPI 4 has the same ABI, but not these.
@@ -268,7 +268,7 @@ void MpiLink::heard(int rank) {
   detect(Detector::Reply{rank});
 }
 
-// After a failure, ranks may have ended without a word.
+// After a failure, ranks may have ended without notice.
 bool MpiLink::is_past_patience(int rank) {
   const std::lock_guard lock(mutex());
   return has_seen_failure() || health_of(rank).silence >= timeouts().failure;
@@ -277,7 +277,7 @@ bool MpiLink::is_past_patience(int rank) {
 std::string MpiLink::end() {
   if (birth_.in_fork() || ended_) return obstacle_;
   obstacle_ = last_barrier(*this);
-  if (obstacle_.empty()) {  // nobody asks any more; what was said arrives, for MPICH complains of what nobody received
+  if (obstacle_.empty()) {  // Drain the last notes, since MPICH complains of unreceived messages.
     {
       const std::lock_guard lock(mutex());
       silent_ = true;

@@ -18,44 +18,44 @@
 
 namespace pycoll {
 
-// An MPI error code as an exception: TransportError("MPI_Isend: ... MPI's own sentence").
+// Raises an MPI error code as TransportError("MPI_Isend: ... MPI's own sentence").
 void check_mpi(int code, const char* call);
-// Set-up runs at every thread level, so it calls MPI through this. Data move only under MPI_THREAD_MULTIPLE.
+// Makes an MPI call at any thread level and checks its result, for set-up. Data move only under MPI_THREAD_MULTIPLE.
 #define PYCOLL_MPI(call) ::pycoll::check_mpi(::pycoll::funneled([&] { return (call); }), #call)
 
-// The number of a group's inbox gives the tags of its messages. So groups are made without any call of MPI, which would
-// wait for ranks that have died, or die of them.
+// The control channel over MPI. A group's tags derive from its inbox number, so creating a group needs no MPI call,
+// which could hang or abort on dead ranks.
 class MpiLink final : public Link {
  public:
-  // `comm` becomes the link's own. Ranks of other hosts are silent while they leave a question without an answer.
-  // A link lives as long as its process.
+  // Takes ownership of `comm`. A rank of another host counts as silent while it leaves a question unanswered. A link
+  // lives as long as its process.
   MpiLink(MPI_Comm comm, liveness::Timeouts timeouts);
 
   MPI_Comm comm() const { return comm_; }
   // Whether any thread of any rank may call MPI. Otherwise the link has no thread, and carries no data.
   bool has_threads() const { return has_threads_; }
   void forbid_threads() { has_threads_ = false; }
-  // To be held during each call of MPI's that does not block: Open MPI 5.0 crashes in a send while another thread finds
-  // out that the receiver has died.
+  // Returns the mutex to hold during each nonblocking MPI call: Open MPI 5.0 crashes in a send while another thread
+  // finds out that the receiver has died.
   std::mutex& mutex() {
     if (exposed_.load(std::memory_order_relaxed) >= 0) [[unlikely]]
       bind_context();
     return mutex_;
   }
-  // MPI is about to get memory of this device. Any call of MPI may move it, and UCX before 1.19 needs a CUDA context
-  // for that. So from now on, a thread that asks for the mutex gets one.
+  // Records that MPI is about to get memory of this device. Any call of MPI may move it, and UCX before 1.19 needs a
+  // CUDA context for that. So from now on, a thread that asks for the mutex gets one.
   static void expose(Device device) { exposed_.store(device.cuda); }
-  // The program may give MPI device memory by itself, so polls take the first device that it uses for exposed.
+  // Makes polls treat the first device that the program uses as exposed, since it may give MPI device memory itself.
   static void follow_contexts() { follows_contexts_ = has_device_runtime(); }
   MpiBuffers& buffers() { return buffers_; }
   MpiTags& tags() { return tags_; }
 
-  // What probe_network() has found, once a group of all ranks has needed it.
+  // The result of probe_network(), once a group of all ranks has needed it.
   std::optional<int> network;  // an MpiNetwork
   double rate = HUGE_VAL;
 
   uint32_t new_inbox() override;
-  // Frees its tags for a later group.
+  // Closes an inbox and frees its tags for a later group.
   void drop_inbox(uint32_t inbox);
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
@@ -64,9 +64,9 @@ class MpiLink final : public Link {
   // Whether the end of the job is to wait no longer for a rank that is silent.
   bool is_past_patience(int rank);
   void heard(int rank) override;
-  // Without other hosts nobody else takes notes.
+  // Receives pending notes. In a job on one host, no thread does that.
   void poll() override;
-  // Lets go of the memory that abandoned requests no longer need. This may take Python's lock.
+  // Releases the memory that abandoned requests no longer need. This may take Python's lock.
   void release_abandoned();
   // Lets MPI move all requests of the process, if this thread may call it just now.
   void make_progress();
@@ -74,10 +74,10 @@ class MpiLink final : public Link {
   void listen();
   bool has_message(int rank, int tag);
 
-  // Collective, before MPI_Finalize, which waits for every rank whatever became of it. "" if all have come, else the
-  // sentence that says who will not. Nothing is told or answered afterwards.
+  // Runs the last barrier before MPI_Finalize; all ranks must call it. Returns "" if all have arrived, otherwise a
+  // sentence that names the missing rank. No notes are sent or answered afterwards.
   std::string end();
-  // Sends what is to be told, and ends the thread.
+  // Sends the pending notes and stops the link's thread.
   void stop();
 
  private:
@@ -108,7 +108,7 @@ class MpiLink final : public Link {
   std::atomic<bool> has_threads_{false};
   bool silent_ = false, ended_ = false;
   std::string obstacle_;
-  int pidfds_ = 0;  // that were asked for
+  int pidfds_ = 0;  // how many were requested
   std::atomic<bool> listening_{false}, stopping_{false};
 };
 

@@ -18,7 +18,7 @@ constexpr size_t kShortProbe = 16 << 10, kLongProbe = MpiQueue::kLongPiece, kLon
 // A network that takes more seconds than these for a short or a long probe is slow, and is spared the rest.
 constexpr double kSlowShortProbe = 2e-3, kSlowLongProbe = 6e-3;
 constexpr double kLowLatency = 5e-6;  // seconds of an exchange
-constexpr int kRounds = 16;           // of them in a turn, since the ranks do not begin at the same time
+constexpr int kRounds = 16;           // exchanges per turn, since the ranks do not begin at the same time
 constexpr double kLeastGain = 1.08;   // Where the link is the limit, both kinds of pieces take the same time.
 constexpr double kFastRate = CompressionPolicy::kFastLink;
 constexpr double kBusy = 0.3;             // A prober that lacks its core for this share of a turn is on a busy host.
@@ -70,7 +70,8 @@ class Probe {
     return result_.rate >= kFastRate ? MpiNetwork::fast_eager : MpiNetwork::slow;
   }
 
-  // The first attempts also connect, map memory and open the congestion window. A very slow one is not repeated often.
+  // Whether every attempt to exchange `bytes` takes longer than `seconds`. The first attempts also connect, map memory
+  // and open the congestion window. A very slow one is not repeated often.
   bool is_slower(size_t bytes, double seconds) {
     result_.rate = 0;
     for (int attempt = 0; attempt < kProbeTurns; ++attempt) {
@@ -81,7 +82,7 @@ class Probe {
     return true;
   }
 
-  // Returns the seconds of the slowest prober.
+  // Times an exchange, and returns the seconds of the slowest prober.
   double exchange(size_t bytes, size_t piece, int rounds = 1) {
     if (out_.size() < bytes) {
       out_.resize(bytes), in_.resize(bytes);
@@ -100,7 +101,7 @@ class Probe {
     return seconds;
   }
 
-  // Of all probers' shared_, by dissemination.
+  // Replaces shared_ by its maximum over all probers, by dissemination.
   void take_largest() {
     for (size_t distance = 1; distance < probers_.size(); distance *= 2) {
       send_and_receive(distance, std::as_bytes(std::span(shared_)), reinterpret_cast<std::byte*>(theirs_.data()),

@@ -16,13 +16,14 @@ enum class MpiNetwork {
 
 struct ProbeResult {
   MpiNetwork network;
-  double rate;  // The slowest link carries at least so many bytes a second.
+  double rate;  // The slowest link carries at least this many bytes per second.
 };
 
 // Completes a request or throws. An idle rank is to leave its core to those that measure.
 using ProbeWait = std::function<void(MPI_Request, bool is_idle)>;
 
-// Collective, with the same result on all ranks. Only `probers` send, so that each has its host's link to itself.
+// Measures the network; all ranks call it and get the same result. Only `probers` send, so that each has its host's
+// link to itself.
 ProbeResult probe_network(MPI_Comm comm, const std::vector<int>& probers, const ProbeWait& wait);
 
 }  // namespace pycoll

@@ -20,10 +20,10 @@ namespace {
 
 struct MpiProcess {
   const Birth birth;
-  std::mutex mutex;  // of `links`
+  std::mutex mutex;  // It guards `links`.
   std::vector<MpiLink*> links;
   std::atomic<MpiLink*> first{nullptr};
-  std::atomic<int> making{0};         // groups, by threads of create_group()
+  std::atomic<int> making{0};         // threads that are inside create_group()
   std::atomic<bool> owns_mpi{false};  // pycoll has initialized it
   double seconds = 0;
   bool waits = true, warns = true;
@@ -52,7 +52,8 @@ auto run_detached(const char* what, Work work) {
   return result;
 }
 
-// With `all_came`, MpiLink::end() has seen all ranks of the job, but one may still die. Otherwise some may be working.
+// Calls MPI_Finalize. With `all_came`, MpiLink::end() has seen all ranks of the job, but one may still die. Otherwise
+// some may be working.
 void finalize(bool all_came) {
   MpiProcess& state = process();
   for (const Deadline moment = Deadline::after(0.3); state.making != 0 && !moment.passed(); std::this_thread::yield()) {
@@ -66,7 +67,7 @@ void finalize(bool all_came) {
   _exit(1);
 }
 
-// They end in the order in which MPI_Finalize would end them. True if all their ranks have come.
+// Ends the links in the order in which MPI_Finalize would. Returns true if all their ranks have arrived.
 bool end_links() {
   const MpiProcess& state = process();
   const std::vector<MpiLink*> all = links();
@@ -141,7 +142,7 @@ void end_mpi_at_exit(bool waits, double seconds, bool warns) {
   std::atexit(end_mpi);
 }
 
-// MPI has no form of this call that could be given a deadline. A thread makes it, and is left to it if the wait ends.
+// MPI has no form of this call with a deadline, so a thread makes it, and is abandoned if the wait is interrupted.
 MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const std::function<void()>& look) {
   const auto make = [parent, tag, ranks = std::move(ranks)] {
     MPI_Group all, some;

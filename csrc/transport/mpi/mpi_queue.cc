@@ -12,7 +12,7 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kLongestHeader = 64;
-// From here on a transfer does not stay in the caches, and is written past them.
+// The size from which a transfer does not fit the caches, and is written with streaming stores.
 constexpr size_t kUncached = 16 << 20;
 // Pieces in place need no buffer, but a late receiver's MPI keeps the start of each.
 constexpr size_t kWindowInPlace = 8 << 20;
@@ -58,7 +58,7 @@ void MpiQueue::start() {
   start_pieces();
 }
 
-// One window at most, since the link's thread needs the mutex to answer other hosts.
+// It handles one window at most, since the link's thread needs the mutex to answer other hosts.
 size_t MpiQueue::advance(const Transfer* wanted) {
   const std::lock_guard lock(link_.mutex());
   start_pieces();

@@ -1,6 +1,5 @@
 // The transfers of one group to or from one peer in one traffic class, with one tag. They travel in order, as MPI
-// messages
-// ("pieces").
+// messages ("pieces").
 //
 // Eager pieces are short enough for MPI to send at once. Long pieces go straight from the caller's array, which its
 // owner may overwrite after a failure while MPI still reads it. So the sender confirms each long piece once MPI has
@@ -20,8 +19,9 @@ namespace pycoll {
 
 class MpiQueue {
  public:
-  // Up to its eager limit an MPI sends at once. Above, both sides first exchange short messages, which over TCP queue
-  // up behind the data under way. Open MPI's limit over TCP is 64 KiB, its header included.
+  // The size of an eager piece. Up to its eager limit an MPI sends at once. Above it, both sides first exchange short
+  // messages, which over TCP queue up behind the data under way. Open MPI's limit over TCP is 64 KiB, its header
+  // included.
   static constexpr size_t kEagerPiece = 60 << 10;
   static constexpr size_t kLongPiece = 1 << 20;
 
@@ -38,36 +38,37 @@ class MpiQueue {
     MpiQueue* queue;
     Bytes memory;  // sends only read it
     Access access;
-    std::shared_ptr<void> owner;  // of the memory, unless it is staged or a device's
+    std::shared_ptr<void> owner;  // keeps the memory alive, unless it is staged or on a device
     int peer;                     // by its rank in the group
     bool is_header;               // It waits for the next transfer.
-    bool is_awaited = false;      // A call of the user's has this memory, and so will move it to its end.
+    bool is_awaited = false;      // A user's call owns this memory and will complete the transfer.
     Cut cut = Cut::eager;
     size_t started = 0, finished = 0;  // bytes
     bool complete = false;
   };
 
-  // In bytes. Both ends must have the same, except for `window`.
+  // The size thresholds of a queue, in bytes. Both ends must have the same, except for `window`.
   struct Limits {
     size_t eager;  // A transfer up to this size travels in eager pieces.
     // Up to this size a send must not wait for its receive. It takes long pieces only if the receiver is ready.
     size_t buffered;
     size_t piece;  // the longest
-    // Staged at a time. While buffers are scarce a queue still gets a long piece, so none waits for another.
+    // The bytes that are staged at a time. While buffers are scarce a queue still gets a long piece, so none waits for
+    // another.
     size_t window;
   };
 
-  // `peer` is a rank of the link, `inbox` is the receiver's, and `tag` as Transport::tag_of(). `link_rate` is as
-  // Compressor takes it.
+  // Creates the queue for `peer`, a rank of the link. `inbox` is the receiver's, `tag` is as in Transport::tag_of(),
+  // and `link_rate` as in Compressor::should_compress().
   MpiQueue(MpiLink& link, int peer, uint32_t inbox, Traffic traffic, uint32_t tag, Direction direction, Limits limits,
            Compressor& compression, double link_rate);
 
-  // The transfer must stay where it is until it is complete, or the queue has failed or is abandoned.
+  // Appends a transfer, which must stay at its address until it is complete, or the queue has failed or is abandoned.
   // A receive of long pieces reaches MPI only in start() or advance().
   void post(Transfer& transfer);
   void start();
   // Finishes and starts pieces without waiting, and returns how many have finished. It stops once `wanted` is
-  // complete, because a test in vain can yield the core.
+  // complete, because an unsuccessful MPI_Test can yield the core.
   size_t advance(const Transfer* wanted = nullptr);
   // Drops all transfers. Pieces in exposed memory get until the deadline to end.
   void abandon(Deadline deadline);
@@ -82,16 +83,16 @@ class MpiQueue {
   bool is_deciding() const { return ready_by_ != 0 && has_unstarted() && Deadline::now() < ready_by_; }
   // Whether a piece is under way that has not had a few round trips yet.
   bool has_just_started();
-  // The bytes of the pieces under way, if they are compressed as well as the last one that came.
+  // Estimates the wire bytes of the pieces in flight, from the compression ratio of the last one received.
   size_t wire_bytes_in_flight() const { return size_t(double(in_flight_) * wire_share_); }
-  // An error code of MPI's once no further transfer will complete.
+  // Returns an MPI error code once no further transfer can complete, otherwise MPI_SUCCESS.
   int error() const { return pieces_.empty() ? error_ : MPI_SUCCESS; }
-  // Bytes by which a piece was too short, if that is the error.
+  // Returns the bytes by which a piece was too short, if that is the error.
   size_t missing() const { return missing_; }
 
  private:
   static constexpr size_t kMarkerBytes = 7;
-  static constexpr size_t kReadyBytes = 5, kNotReadyBytes = 4;  // of an answer
+  static constexpr size_t kReadyBytes = 5, kNotReadyBytes = 4;  // lengths of the two answers
   static constexpr size_t kQuestionBytes = 1;  // With these behind it, a header asks whether the receiver is ready.
 
   static bool may_be_header(const Transfer& transfer);
@@ -136,7 +137,7 @@ class MpiQueue {
   const int peer_;
   const Traffic traffic_;
   const int tag_, confirmation_tag_;
-  // A confirmation holds this number, so that none of a closed group with the same tags can pass for it.
+  // The inbox number, sent in each confirmation to tell it from those of a closed group with the same tags.
   const std::shared_ptr<uint32_t> inbox_;
   const Direction direction_;
   const Limits limits_;
@@ -150,11 +151,11 @@ class MpiQueue {
   double leaves_at_ = 0;        // From then on, a short send no longer waits for MPI.
   double noticed_ = 0;          // when has_just_started() first saw the newest piece
   double ready_by_ = 0;         // An undecided transfer waits until then for its receiver to say that it is ready.
-  bool is_ready_ = false;       // It has said so.
+  bool is_ready_ = false;       // The receiver has said that it is ready.
   std::deque<Transfer*> transfers_;
   size_t next_ = 0;  // the first transfer with a piece that has not started
   std::deque<MpiPiece> pieces_;
-  size_t unconfirmed_ = 0;              // of them
+  size_t unconfirmed_ = 0;              // how many of `pieces_` lack their confirmation
   size_t in_flight_ = 0, missing_ = 0;  // bytes
   double wire_share_ = 1;
   int error_ = MPI_SUCCESS;

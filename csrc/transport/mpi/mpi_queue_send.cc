@@ -13,7 +13,7 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kAhead = 8 << 20;
-constexpr size_t kEnvelope = 64;  // Each message counts so many bytes more.
+constexpr size_t kEnvelope = 64;  // the overhead in bytes that each message counts
 // Some MPIs make a send of this size wait for its receive, so no algorithm relies on the opposite.
 constexpr size_t kMayWait = 16 << 10;
 // A receiver gets these seconds to say that it is ready, and about the time that copying the array would take.
@@ -21,7 +21,7 @@ constexpr double kRoundTrip = 200e-6, kSecondsPerByte = 0.25e-9;
 
 }  // namespace
 
-// False if the next piece has to wait for the receiver.
+// Sends the next piece. Returns false if it has to wait for the receiver.
 bool MpiQueue::send_piece() {
   Transfer& first = *transfers_[next_];
   if (first.cut == Cut::undecided && !decide_cut(first)) return false;
@@ -86,7 +86,7 @@ void MpiQueue::ask_if_ready(const Transfer& payload) {
   keep_if_started(std::move(piece), transfer);
 }
 
-// False while the answer may still come in time.
+// Chooses eager or long pieces by the receiver's answer. Returns false while that may still come in time.
 bool MpiQueue::decide_cut(Transfer& transfer) {
   const bool has_answered = ready_by_ != 0 && is_acknowledged();
   if (!has_answered && Deadline::now() < ready_by_) return false;
@@ -137,7 +137,7 @@ void MpiQueue::send_part(bool carries_header) {
   keep_if_started(std::move(piece), transfer);
 }
 
-// MPI has read the piece, whose request is the confirmation's from here on. False while that has not completed.
+// Confirms a piece that MPI has read, and reuses its request for that. Returns false until the send has completed.
 bool MpiQueue::send_confirmation(MpiPiece& piece) {
   if (piece.owner != inbox_) {
     piece.owner = inbox_;

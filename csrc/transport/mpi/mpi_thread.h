@@ -5,15 +5,15 @@
 
 namespace pycoll {
 
-// The thread starts with its first task, runs its tasks in order, and lives as long as the process.
+// Queues a task for MPI's main thread, which starts on first use, runs tasks in order and lives as long as the process.
 std::future<void> post_to_mpi_thread(std::function<void()> task);
 
-// For a task that has found MPI below MPI_THREAD_SERIALIZED: from now on, other threads hand their calls to this one.
+// Makes other threads hand their MPI calls to the main thread. Its task calls this below MPI_THREAD_SERIALIZED.
 void funnel_mpi_calls();
-// Whether the calling thread has to do that.
+// Whether the calling thread has to hand its MPI calls to the main thread.
 bool must_funnel();
 
-// What `calls` returns. Handing them to MPI's main thread adds no wait to their own.
+// Runs `calls`, on MPI's main thread if necessary, and returns their result. The handover adds no wait to their own.
 template <class Calls>
 auto funneled(Calls calls) {
   if (!must_funnel()) return calls();

@@ -1,5 +1,5 @@
-// How a rank waits for MPI, which offers no sleep that a message ends. It yields to the kernel's network threads, since
-// a sleeping rank would wait for a scheduler tick.
+// The polling loop for MPI, which has no sleep that a message would end. It yields to the kernel's network threads,
+// since a sleeping rank would wait for a scheduler tick.
 #pragma once
 #include <sched.h>
 
@@ -10,16 +10,16 @@
 
 namespace pycoll {
 
-inline constexpr double kDying = 1.5;  // seconds that a peer gets to be seen dying, after an error of MPI's
+inline constexpr double kDying = 1.5;  // seconds to wait for a peer's death to show after an MPI error
 
 // Polls until ready(), and raises as Transport::wait() does. `peer` is awaited, and may be kAnySource. The first
 // `spins` polls do not yield the core. look_around() raises failures, and says whether data has moved, which ends the
-// rests. pause() gives the seconds for which no poll is needed, or 0.
+// sleeps. pause() gives the seconds for which no poll is needed, or 0.
 void wait_for_mpi(Transport& transport, auto&& ready, int peer, Deadline deadline, int spins, auto&& look_around,
                   auto&& pause) {
-  constexpr int kYields = 6000;   // polls before the first rest
-  constexpr int kFewYields = 8;   // between two looks at the clock; on a crowded core each lasts a time slice
-  constexpr double kLook = 0.02;  // seconds between two looks for failures
+  constexpr int kYields = 6000;   // polls before the first sleep
+  constexpr int kFewYields = 8;   // between clock reads; on a crowded core each lasts a time slice
+  constexpr double kLook = 0.02;  // seconds between two checks for failures
   for (int i = 0; i < spins; ++i) {
     if (ready()) return;
     transport.run_progress_hook();

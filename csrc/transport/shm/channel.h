@@ -1,4 +1,4 @@
-// A ring of bytes from one rank to another, in memory that they share. See docs/wire.md.
+// A ring of bytes from one rank to another, in memory that they share. See docs/internals/wire.md.
 #pragma once
 #include <algorithm>
 #include <atomic>
@@ -18,14 +18,16 @@ class Channel {
  public:
   struct Head {
     uint64_t bytes;
-    uint64_t address;  // in the sender's memory, of a message that is offered; else 0
+    uint64_t address;  // the address in the sender's memory if the message is offered, else 0
     uint64_t tag;
   };
 
-  // What a channel with a ring of so many bytes takes. Each counter has two lines, since processors fetch pairs.
+  // Returns the size of a channel with a ring of `ring` bytes. Each counter has two lines, since processors fetch
+  // pairs.
   static constexpr size_t bytes_of(size_t ring) { return kCounters + ring; }
 
-  // `at` is zeroed and aligned to two lines; `ring` is a power of two, and lies so many bytes behind it.
+  // Opens the channel at `at`, which is zeroed and aligned to two cache lines. The ring has `ring` bytes, a power of
+  // two, and starts `counters` bytes later.
   Channel(std::byte* at, size_t ring, size_t counters = kCounters)
       : filled_(reinterpret_cast<std::atomic<uint64_t>*>(at)),
         restarted_(filled_ + 1),
@@ -38,17 +40,18 @@ class Channel {
         ring_(at + counters),
         bytes_(ring) {}
 
-  // A second channel between the same ranks, whose counters fill the spare lines of this one. `ring` lies behind them.
+  // Returns a second channel between the same ranks, whose counters fill the spare lines of this one. `ring` lies
+  // behind them.
   Channel with_ring(Bytes ring) const {
     std::byte* const at = counters() + kLine;
     return {at, ring.size(), size_t(ring.data() - at)};
   }
-  // Behind an offer, the receiver calls it to answer, and the sender to take the offer back. True for the first.
+  // Claims an offer: the receiver to answer it, or the sender to take it back. Returns true for whoever is first.
   bool resolve_offer() { return resolved_->exchange(place_) != place_; }
 
-  // ---- The sender's
+  // ---- The sender's side
 
-  // The other's counter is read only when what it last said is used up: each look takes its line away from it.
+  // Whether `bytes` fit. The receiver's counter is read only when necessary, since each read takes its cache line.
   bool has_room(size_t bytes = 1) {
     if (place_ + bytes > seen_ + bytes_) seen_ = std::max(seen_, emptied_->load(std::memory_order_acquire));
     return place_ + bytes <= seen_ + bytes_;
@@ -74,9 +77,9 @@ class Channel {
     if (emptied_->load(std::memory_order_acquire) != place_) return {};
     return taken_->load(std::memory_order_relaxed) != 0;
   }
-  // What was offered may change from now on. The channel is not used again.
+  // Revokes an offer, whose memory may change from now on. The channel is not used again.
   void withdraw() { withdrawn_->store(1); }
-  // The next piece of the message; how many bytes it has. The receiver sees nothing before publish().
+  // Writes the next piece of the message and returns its length. The receiver sees nothing before publish().
   size_t write(ConstBytes rest, Stores stores) {
     if (!has_room()) return 0;
     const size_t bytes = piece_of(rest.size(), seen_ + bytes_);
@@ -89,29 +92,29 @@ class Channel {
   bool is_empty() const {
     return emptied_->load(std::memory_order_acquire) == place_ || restarted_->load(std::memory_order_relaxed) == place_;
   }
-  // An empty channel goes on in another ring, which lies behind its counters in the same segment. The receiver learns
-  // of it with the next bytes.
+  // Moves an empty channel to another ring, which lies behind its counters in the same segment. The receiver learns of
+  // it with the next bytes.
   void move_to(Bytes ring) {
     ring_ = ring.data();
     bytes_ = ring.size();
     moved_->store(uint64_t(ring_ - counters()) | uint64_t(std::countr_zero(bytes_)), std::memory_order_relaxed);
     restart();
   }
-  // Shows whether the sender waits for the receiver. True if that is news.
+  // Publishes whether the sender waits for the receiver. Returns true if that has changed.
   bool show_stalled(bool stalled) {
     if (stalled_->load(std::memory_order_relaxed) == stalled) return false;
     stalled_->store(stalled, std::memory_order_relaxed);
     std::atomic_thread_fence(std::memory_order_seq_cst);
     return true;
   }
-  // False if there is nothing new.
+  // Makes the written bytes visible to the receiver. Returns false if there are none.
   bool publish() {
     if (std::exchange(published_, place_) == place_) return false;
     filled_->store(place_, std::memory_order_release);
     return true;
   }
 
-  // ---- The receiver's
+  // ---- The receiver's side
 
   bool has_bytes() {
     if (place_ < seen_) return true;
@@ -122,7 +125,7 @@ class Channel {
       ring_ = counters() + moved / kLine * kLine;
       bytes_ = size_t(1) << moved % kLine;
     }
-    // A header and what follows it come side by side, where else each would be asked for when the last has come.
+    // Prefetching fetches a header and its payload in parallel instead of one after the other.
     for (uint64_t at = place_; at < std::min(seen_, place_ + kFetched * kLine); at += kLine)
       __builtin_prefetch(ring_ + (at & (bytes_ - 1)));
     return place_ < seen_;
@@ -137,7 +140,7 @@ class Channel {
     place_ += offset;
     return head;
   }
-  // To be asked after an offered message was read: if so, those bytes count for nothing.
+  // Whether the sender has revoked its offer. Check it after reading an offered message, which is then invalid.
   bool withdrawn() const { return withdrawn_->fetch_add(0) != 0; }
   void answer(bool taken) {
     taken_->store(taken, std::memory_order_relaxed);
@@ -151,13 +154,13 @@ class Channel {
     return bytes;
   }
   void give_back() { emptied_->store(place_, std::memory_order_release); }
-  // To be asked after give_back(): either this is true, or the sender sees the room after show_stalled().
+  // Whether the sender waits for room. After give_back(), either this is true or the sender will see the room.
   bool is_stalled() const {
     std::atomic_thread_fence(std::memory_order_seq_cst);
     return stalled_->load(std::memory_order_relaxed);
   }
 
-  // Of both, behind a message: the next one begins on a line of its own.
+  // Ends a message, on either side, so that the next one begins on a new cache line.
   void end_message() { place_ = (place_ + kLine - 1) / kLine * kLine; }
 
  private:
@@ -168,14 +171,14 @@ class Channel {
   static constexpr uint64_t kOffer = UINT64_MAX;  // in place of a length
   static constexpr int kTagShift = 56;            // The highest byte of a length is its tag.
 
-  // A short message shares a line with its length.
+  // Returns the payload's offset from its length word. A short message shares a cache line with it.
   static size_t offset_of(uint64_t bytes) { return bytes <= kLine - sizeof bytes ? sizeof bytes : kLine; }
   std::byte* counters() const { return reinterpret_cast<std::byte*>(filled_); }
   std::byte* here() const { return ring_ + (place_ & (bytes_ - 1)); }
   size_t piece_of(size_t rest, uint64_t end) const {
     return std::min({rest, kPiece, size_t(end - place_), size_t(ring_ + bytes_ - here())});
   }
-  // An empty ring is used from its beginning again, so that short messages touch few pages.
+  // Restarts an empty ring at its beginning, so that short messages touch few pages.
   void restart() {
     place_ = published_ = seen_ = (place_ | (bytes_ - 1)) + 1;
     restarted_->store(place_, std::memory_order_relaxed);

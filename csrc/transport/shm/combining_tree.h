@@ -11,7 +11,7 @@ namespace pycoll::shm {
 
 class CombiningTree {
  public:
-  // Of the ranks below a node.
+  // The combined state of the ranks below a node.
   struct Summary {
     uint8_t can;  // the bits of Arrival::can that all have
     bool agreed;  // all show the same signature
@@ -22,10 +22,10 @@ class CombiningTree {
     for (int width = size; width > 1;) nodes += size_t(width = parents_of(width));
     return nodes * sizeof(Node);
   }
-  // `at` is zeroed, cache-line aligned, and shared by all ranks.
+  // Opens the tree at `at`, which is zeroed, cache-line aligned and shared by all ranks.
   CombiningTree(std::byte* at, int rank, int size) : top_(reinterpret_cast<Node*>(at)), rank_(rank), size_(size) {}
 
-  // Counts this rank in, whose arrival is filled. True on the rank that comes last, which has to release() the others.
+  // Counts this rank in, once its Arrival is filled. Returns true on the last rank, which must release() the others.
   bool arrive(uint32_t barrier, Arrivals arrivals) {
     Node *level = top_ + 1, *below = nullptr;
     Summary summary{0xff, true};
@@ -52,7 +52,7 @@ class CombiningTree {
   void release(uint32_t barrier) { top_->count.store(barrier, std::memory_order_release); }
   bool is_released(uint32_t barrier) const { return top_->count.load(std::memory_order_acquire) == barrier; }
 
-  // Of all ranks, from the release until this rank arrives again.
+  // Returns the summary of all ranks. It is valid from the release until this rank arrives again.
   Summary summary() const { return top_->summary; }
   int last() const { return top_->last; }
 
@@ -60,9 +60,9 @@ class CombiningTree {
   static constexpr int kFanIn = 16;
   static constexpr int parents_of(int width) { return (width + kFanIn - 1) / kFanIn; }
 
-  // Two lines, since processors fetch pairs.
+  // A node of the tree. It takes two cache lines, since processors fetch pairs.
   struct Node {
-    alignas(64) std::atomic<uint32_t> count;  // children that have come, in all barriers; at the top, barriers
+    alignas(64) std::atomic<uint32_t> count;  // arrivals of children over all barriers; at the top, barriers
     Summary summary;
     int last;
     alignas(64) std::byte unused[64];

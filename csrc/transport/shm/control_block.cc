@@ -16,19 +16,19 @@
 namespace pycoll {
 namespace {
 
-// Between two looks around during a long wait. A death on the node is raised within a few of these.
-constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter where survivors go on, who wait for it
-// With more ranks to a core than this, a yield lets all of them look in turn. They sleep at once, and for so many
-// seconds for each of them: then their looks together take a few percent of the core.
+// The seconds between two checks for failures in a long wait. A death on the node is raised within a few of them.
+constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter in groups that survive losses
+// With more ranks per core than this, a yield makes all of them poll in turn. So they sleep at once, for kLookOfSharer
+// seconds per rank on the core, and their checks together take a few percent of it.
 constexpr int kMostYielding = 8;
 constexpr double kLookOfSharer = 0.002, kLongestLook = 0.4;
 constexpr double kBrief = 0.001;  // seconds
 constexpr int kWoken = 4;         // by each rank in notify_below()
 constexpr size_t kCountedCores = 2048;
 constexpr int kYields = 1000;
-// Where many yields take so many seconds, another program gets the core in them; a rank that is woken gets it back
-// sooner. Each slow yield adds to a score, each quick one takes 1 from it, and at the limit the rank sleeps for a while
-// in place of yielding.
+// A yield this slow, in seconds, gives the core to another program, and a woken rank would get it back sooner. Each
+// slow yield adds to a score and each fast one subtracts 1. At the limit, the rank sleeps for a while instead of
+// yielding.
 constexpr double kSlowYield = 0.001, kSleeps = 0.1;
 constexpr int kSlowScore = 3, kScoreLimit = 15;
 // Seconds between two looks for an idle core. Each takes some 10 µs, so they back off while the core stays shared.
@@ -38,8 +38,8 @@ const char* how_stopped(const Member& member) {
   return is_frozen(member.process.pid) ? "is stopped (frozen by its cgroup)" : "is stopped (SIGSTOP)";
 }
 
-// What lies where: the first failure, then of each rank its status and its two sleepers. Of many ranks there follow
-// the counts of the cores and the table of processes.
+// The block holds the first failure, then each rank's status and two sleepers. Large groups add the counts of ranks per
+// core and the process table.
 PeerStatus* status_at(std::byte* at) {
   return reinterpret_cast<PeerStatus*>(at + sizeof(FirstFailure));
 }
@@ -78,7 +78,7 @@ void ControlBlock::leave() {
   if (getpid() != pid_) return;  // a fork of the rank is not the rank
   if (status_[rank()].left.exchange(1)) return;
   if (table_) table_->note_news();
-  // Many ranks see it at their next look: as they leave one by one, each would wake all the rest.
+  // Large groups see it at their next check, or each leaving rank would wake all the rest.
   if (!table_) notify_others();
 }
 
@@ -164,7 +164,7 @@ bool ControlBlock::shares_core() const {
   return false;
 }
 
-// True if this rank has left the core that it shared with a peer.
+// Tries to move this rank off a core that it shares with a peer, and returns true on success.
 bool ControlBlock::try_to_migrate() {
   if (crowded_ || throttled_ || !may_migrate_ || in_background()) return false;
   const double now = Deadline::now();
@@ -179,7 +179,7 @@ bool ControlBlock::try_to_migrate() {
   return !shares_core();
 }
 
-// False if it has not come within so many seconds, or yielding does not pay.
+// Yields until ready(). Returns false after `seconds`, or if yielding does not pay.
 bool ControlBlock::yield_until(const std::function<bool()>& ready, double seconds) {
   double now = Deadline::now();
   const double end = now + seconds;
@@ -199,7 +199,7 @@ void ControlBlock::wait_long(const std::function<bool()>& ready, const std::func
   const double yielding = throttled_ ? kBackgroundSpin : group_ ? kSpin : look;
   if (shares && !sharers_ && !in_background() && yield_until(ready, yielding)) return;
   const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
-  // Ranks that began to wait together look one after the other, and the first to find a death wakes all.
+  // The checks of ranks that began to wait together are staggered, and the first to find a death wakes all.
   for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
     const double left = deadline.left();
     doze(ready, left > 0 ? std::min(rest, left) : rest);
@@ -288,7 +288,7 @@ Life ControlBlock::life(int rank) {
 
 void ControlBlock::check_any(const std::function<bool()>& ready) {
   check_deaths(ready);
-  int last = -1;  // of those that have left
+  int last = -1;  // the last peer that has left
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
     if (!has_left(peer)) return;

@@ -1,5 +1,5 @@
-// The part of a node's shared memory where its ranks show each other what they are doing, who has left and what has
-// failed, and the waits that look there without starving anybody.
+// The part of a node's shared memory in which ranks publish their status, departure and first failure, and the waits
+// that watch it without starving other ranks.
 #pragma once
 #include <sched.h>
 #include <unistd.h>
@@ -24,14 +24,14 @@ namespace pycoll {
 namespace shm {
 
 inline constexpr size_t kLine = 64;
-// Up to so many ranks of a node each deals with every other one, which is quickest. More are "many": they share out
-// that work, so that the node's memory, descriptors and time grow only as its ranks do.
+// Up to this many ranks on a node, each deals with every other directly, which is fastest. Larger groups ("many ranks")
+// share out that work, so that the node's memory, descriptors and time grow only linearly.
 using pattern::kFewRanks;
 
 // A futex that its owner sleeps on.
 struct alignas(kLine) Sleeper {
-  std::atomic<uint32_t> sleeping;  // set by the owner, before it looks a last time
-  std::atomic<uint32_t> notified;  // counted by whoever gives it something to do
+  std::atomic<uint32_t> sleeping;  // set by the owner before its last check
+  std::atomic<uint32_t> notified;  // incremented by whoever gives it work
   std::atomic<int32_t> core;       // on which the owner last began to wait, counted from 1
   WakePipes::Address pipe;         // It replaces the futex while `sleeping` is kOnPipe.
 };
@@ -39,12 +39,12 @@ inline constexpr uint32_t kOnPipe = 2;
 
 }  // namespace shm
 
-// Every rank has two sleepers: one for the thread that waits in an operation, and one, which Wakeup is about, for the
-// engine's thread while messages are under way.
+// The shared status and the sleeps of a node's ranks. Every rank has two sleepers: one for the thread that waits in an
+// operation, and one, behind Wakeup, for the engine's thread while messages are in flight.
 class ControlBlock final : public Peers, public Wakeup {
  public:
   static size_t bytes(int size);
-  // `at` is zeroed, cache-line aligned, and shared by all members; `cores` is what all of them run on.
+  // Opens the block at `at`, which is zeroed, cache-line aligned and shared. The members run on `cores` cores in all.
   ControlBlock(std::byte* at, int rank, std::vector<Member> members, int cores);
   ~ControlBlock() override;
 
@@ -77,7 +77,7 @@ class ControlBlock final : public Peers, public Wakeup {
   double silence(int rank) override;
   bool stopped(int rank) const override;
   Life life(int rank) override;
-  // By a look at its process now.
+  // Whether the rank has left or ended, by inspecting its process now.
   bool is_gone(int rank);
 
   void prepare() override;
@@ -87,11 +87,11 @@ class ControlBlock final : public Peers, public Wakeup {
   int open_pipe() override { return pipes_.create(waiting_[rank()].pipe, world_rank(rank())); }
   void set_sleep(PipeSleep who, bool is_on) override;
 
-  // For ranks that exceed a CPU quota. Their cores may be idle, so a yield returns at once and uses up the quota.
+  // Marks ranks that exceed a CPU quota. Their cores may be idle, so a yield returns at once and uses up the quota.
   void set_throttled() { throttled_ = true; }
 
-  // Whether heavy fences reach this process, and what all found: true if they reach all members. Many ranks do without
-  // them, since each one interrupts all cores, and so do ranks that often sleep for the network.
+  // Whether heavy fences reach this process; set_all_reached() says whether they reach all members. Large groups do
+  // without them, since each one interrupts all cores, and so do ranks that often sleep for the network.
   bool reached() const { return reached_; }
   void set_all_reached(bool all) { all_reached_ = all && !table_ && !group_; }
 
@@ -100,18 +100,18 @@ class ControlBlock final : public Peers, public Wakeup {
     light_fence(all_reached_);
     if (waiting_[peer].sleeping.load(std::memory_order_relaxed)) wake(waiting_[peer]);
   }
-  // The same where it is a message of the users', which the engine's thread may wait for as well.
+  // Wakes the peer for a point-to-point message, for which its engine's thread may wait as well.
   void notify_of_message(int peer) {
     notify(peer);
     if (engine_[peer].sleeping.load(std::memory_order_relaxed)) wake(engine_[peer]);
   }
-  // All the others that sleep in an operation, with one fence.
+  // Wakes all other ranks that sleep in an operation, with one fence.
   void notify_all() {
     light_fence(all_reached_);
     for (int peer = 0; peer < size(); ++peer)
       if (peer != rank() && waiting_[peer].sleeping.load(std::memory_order_relaxed)) wake(waiting_[peer]);
   }
-  // The same among many, where every rank calls it once it has seen what `root` has stored: each wakes a few others.
+  // Wakes this rank's children in a tree. In a large group, every rank calls it on seeing what `root` has stored.
   void notify_below(int root);
 
   // Waits until ready() is true. `awaited` gives the ranks that are waited for (called only when the wait is long).
@@ -120,8 +120,8 @@ class ControlBlock final : public Peers, public Wakeup {
   [[gnu::always_inline]] void wait_for(Ready&& ready, Awaited&& awaited, Deadline deadline) {
     show_core();
     if (spin(ready, kFirstLooks)) return;
-    // A rank that has a core to itself keeps it: what else runs there would have it for a whole slice of time.
-    // Beside a network's latency, however, a yield costs nothing, and what delivers a message may need the core.
+    // A rank that has a core to itself does not yield, since another program would keep it for a whole time slice. Next
+    // to a network's latency, however, a yield costs nothing, and what delivers a message may need the core.
     const bool shares = group_ || (shares_core() && !try_to_migrate());
     if (!shares)
       for (const double end = Deadline::now() + (program_computes() ? kBackgroundSpin : kSpin); Deadline::now() < end;)
@@ -146,7 +146,7 @@ class ControlBlock final : public Peers, public Wakeup {
     }
     return false;
   }
-  // Stored only when it changes, since peers read this line whenever they have something for this rank.
+  // Publishes this rank's core, only when it changes, since peers read that cache line at every notification.
   void show_core() {
     const int32_t core = sched_getcpu() + 1;
     if (core != core_) move_to(core);
@@ -161,7 +161,7 @@ class ControlBlock final : public Peers, public Wakeup {
   void wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                  Deadline deadline, bool shares);
   void doze(const std::function<bool()>& ready, double seconds);
-  // False if it is known without a look at each peer that none has left, ended or been stopped.
+  // Whether a peer may have left, ended or been stopped. It is false only if known without inspecting each.
   bool may_have_lost();
   const char* end_of_process(int rank) { return table_ ? table_->end(rank) : processes_[size_t(rank)].end(); }
   bool is_past_patience(int rank);
@@ -175,20 +175,20 @@ class ControlBlock final : public Peers, public Wakeup {
   const bool may_migrate_ = !is_off("PYCOLL_MIGRATE");
   bool all_reached_ = false;
   const bool crowded_;  // more ranks than cores
-  const int sharers_;   // of a core, where many ranks are so crowded that waiting ones must keep off it; else 0
+  const int sharers_;   // ranks per core, if so many that waiting ones must sleep; else 0
   int32_t core_ = 0;
   int yield_score_ = 0;
   bool sleeps_briefly_ = false;
   bool throttled_ = false;
   double next_migration_ = 0, migration_backoff_ = 0;
-  double sleeps_until_ = 0;           // in place of yielding
-  std::atomic<double> patience_{-1};  // with who is stopped, in seconds; below 0: until the deadline
+  double sleeps_until_ = 0;           // Until then, the rank sleeps instead of yielding.
+  std::atomic<double> patience_{-1};  // timeout for stopped ranks in seconds; negative: the deadline
   PeerStatus* const status_;
   shm::Sleeper *const waiting_, *const engine_;
   uint32_t prepared_ = 0;                     // notifications of the engine's thread at prepare()
-  std::atomic<int32_t>* const on_core_;       // of many ranks: how many last began to wait on each core
-  std::vector<Process> processes_;            // of few ranks
-  std::unique_ptr<shm::ProcessTable> table_;  // of many
+  std::atomic<int32_t>* const on_core_;       // in large groups: how many last began to wait on each core
+  std::vector<Process> processes_;            // in small groups
+  std::unique_ptr<shm::ProcessTable> table_;  // in large groups
   Peers* group_ = nullptr;
   std::vector<int> group_ranks_;
   shm::WakePipes pipes_;

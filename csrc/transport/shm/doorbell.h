@@ -1,5 +1,4 @@
-// Which of a rank's many channels have something new: a bit for each, so that the rank polls one word and touches no
-// channel that nobody writes to.
+// A bitmap of a rank's channels that have new data, so that the rank polls one word and touches no idle channel.
 #pragma once
 #include <atomic>
 #include <bit>
@@ -10,18 +9,18 @@ namespace pycoll::shm {
 
 class Doorbell {
  public:
-  // Whole pairs of cache lines.
+  // Returns the size of a doorbell, in whole pairs of cache lines.
   static constexpr size_t bytes(size_t channels) { return ((1 + words_of(channels)) * 8 + 127) / 128 * 128; }
-  // `at` is zeroed.
+  // Opens the doorbell at `at`, which is zeroed.
   Doorbell(std::byte* at, size_t channels)
       : rung_(reinterpret_cast<std::atomic<uint64_t>*>(at)), words_(words_of(channels)) {}
 
-  // By a sender, after it has published.
+  // Marks a channel as having new data. The sender calls it after publishing.
   void ring(size_t channel) {
     rung_[1 + channel / 64].fetch_or(uint64_t(1) << channel % 64);
     rung_->exchange(1);
   }
-  // By the owner: calls visit(channel) for each that has rung since the last time.
+  // Calls visit(channel) for each channel that has rung since the last call. Only the owner calls it.
   template <class Visit>
   void answer(Visit&& visit) {
     if (!rung_->load(std::memory_order_relaxed)) return;
@@ -34,7 +33,7 @@ class Doorbell {
  private:
   static constexpr size_t words_of(size_t channels) { return (channels + 63) / 64; }
 
-  std::atomic<uint64_t>* rung_;  // whether any has; behind it the bits
+  std::atomic<uint64_t>* rung_;  // a flag that any channel has rung, followed by the bits
   size_t words_;
 };
 

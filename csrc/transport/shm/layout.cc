@@ -11,7 +11,7 @@
 namespace pycoll::shm {
 namespace {
 
-// Enough for the partners of an algorithm that takes log P steps.
+// The number of long rings, which is enough for the partners of an algorithm with log P steps.
 constexpr size_t kLongRings = 32;
 // Bytes of the shorter rings for all further peers. Users count on it that a short send returns without its receiver.
 constexpr size_t kFurtherBytes = 2 << 20, kFurtherBytesOfUsers = 8 << 20, kShortestRing = 16 << 10;

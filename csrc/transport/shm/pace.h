@@ -1,4 +1,4 @@
-// When to try out the machine again: now and then, and sooner if its cores seem to have moved.
+// Schedules probes of the machine: periodically, and sooner if the ranks seem to have moved to other cores.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -7,11 +7,11 @@ namespace pycoll {
 
 class Pace {
  public:
-  // Seconds between two trials, and at least, whatever seems to be.
+  // Schedules a probe every `every` seconds, and never less than `least` seconds apart.
   Pace(double every, double least) : every_(every), least_(least) {}
 
-  // True if one is due, which then counts as made. now: seconds. moved: bytes that the operation under way has moved
-  // since the last call; 0 at its beginning.
+  // Returns true if a probe is due, and counts it as made. `now` is in seconds. `moved` is the bytes that the current
+  // operation has moved since the last call, or 0 at its start.
   bool due(double now, size_t moved) {
     constexpr int kSlowBlocks = 3;
     if (moved) note((now - before_) / double(moved));
@@ -23,15 +23,15 @@ class Pace {
     return true;
   }
 
-  // A trial has taken from `begin` to `end`. Where ranks wait for a busy core, it takes longer than the time between
-  // two, and would leave none for the operations.
+  // Delays the next probe in proportion to the last one's duration. Where ranks wait for a busy core, probes would
+  // otherwise leave no time for operations.
   void back_off(double begin, double end) {
     constexpr double kPauseByLength = 50, kLongestPause = 20;
     not_before_ = end + std::min(kPauseByLength * (end - begin), kLongestPause);
   }
 
  private:
-  // Seconds that a byte took, beside what it usually does.
+  // Compares the seconds that a byte took with the running average.
   void note(double took) {
     constexpr double kMuchLonger = 2, kMemory = 16;
     if (usual_ > 0 && took > kMuchLonger * usual_) {

@@ -18,7 +18,7 @@ constexpr int kDyingMilliseconds = 1500;
 // More than a channel holds, so that a send that fits still returns without its receiver.
 constexpr size_t kLeastOffered = 1 << 20;
 
-// The kernel copies from one process to another where its security settings let it (the same that a debugger needs).
+// Copies from another process's memory, which needs the same permission as a debugger.
 bool read_process(pid_t pid, Bytes to, uint64_t from) {
   for (size_t done = 0; done < to.size();) {
     const iovec local{to.data() + done, to.size() - done};
@@ -30,8 +30,8 @@ bool read_process(pid_t pid, Bytes to, uint64_t from) {
   return true;
 }
 
-// The kernel copies by `rep movsb`, which on Zen 3 takes three times as long where the destination lies less than a
-// line behind the source's place in a page. Such bytes make a stop in the cache.
+// Reads like read_process(), but avoids a slow case. The kernel's `rep movsb` takes three times as long on Zen 3 if the
+// destination's page offset is less than a cache line above the source's. Such copies go through a cached buffer.
 bool read_at_any_distance(pid_t pid, Bytes to, uint64_t from) {
   constexpr size_t kPage = 4096, kStop = 128 << 10;
   const auto distance = [from](const std::byte* at) { return (reinterpret_cast<uint64_t>(at) - from) % kPage; };
@@ -47,7 +47,7 @@ bool read_at_any_distance(pid_t pid, Bytes to, uint64_t from) {
   return true;
 }
 
-// Not of a process that has changed its user since it began, nor of memory that a driver has mapped.
+// Whether peers can read the array: not if this process has changed its user, or a driver has mapped the memory.
 bool kernel_reads(ConstBytes array) {
   std::byte first;
   return prctl(PR_GET_DUMPABLE) == 1 &&
@@ -83,7 +83,7 @@ bool ShmTransport::try_read(int peer, Bytes to, uint64_t from) const {
 }
 
 void ShmTransport::read(int peer, Bytes to, uint64_t from) {
-  if (control_.failed()) control_.failure()->raise();  // The peer may have its array back.
+  if (control_.failed()) control_.failure()->raise();  // The peer may have reused its array.
   if (try_read(peer, to, from)) return;
   const int reason = errno;
   // A process that is being killed loses its memory a little before it is seen to be gone.
@@ -96,8 +96,8 @@ void ShmTransport::read(int peer, Bytes to, uint64_t from) {
                               " bytes of rank ", control_.world_rank(peer), "'s memory: ", std::strerror(reason)));
 }
 
-// Once all have met, so that every peer's word is there to be read. Of many, each tries the next: whoever may read
-// a process may read those that it may, so around the ring all may read all.
+// Tests whether this rank can read its peers' memory, after a barrier. In a large group each rank tests only the next,
+// since the permission is transitive around the ring.
 void ShmTransport::probe_reading() {
   probed_ = true;
   reads_private_ = true;
@@ -110,7 +110,7 @@ void ShmTransport::probe_reading() {
   }
 }
 
-// What each rank has found it can do is done where all can.
+// Enables the capabilities that all ranks have.
 void ShmTransport::learn_abilities(Arrivals arrivals) {
   if (!probed_) probe_reading();
   uint8_t all_can = many_ ? tree_.summary().can : 0xff;

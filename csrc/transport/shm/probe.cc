@@ -16,16 +16,16 @@ namespace {
 
 using shm::kProbedBytes;
 constexpr int kFlags = 32, kTurns = 3;
-// What goes through a cache that the cores share is there sooner than what goes through memory. A short trial does not
-// always show it: after something else had the caches, it is streaming stores that need them least.
+// The flag latency above which cores share no cache. A shared cache is faster than memory, but a short trial can hide
+// that: after other work has evicted the caches, streaming stores suffer least.
 constexpr float kFarNs = 150;
-constexpr double kSwitchSeconds = 1e-6;  // less than going from one rank to another on the same core takes
+constexpr double kSwitchSeconds = 1e-6;  // less than a context switch between two ranks takes
 
 double seconds() {
   return std::chrono::duration<double>(Deadline::Clock::now().time_since_epoch()).count();
 }
 
-// What the user wants whatever is found: 1, 0, or -1 for nothing.
+// Reads an override from the environment: 1 for `yes`, 0 for `no`, or -1 if it is unset.
 int wanted(const char* variable, std::string_view no, std::string_view yes) {
   const char* const text = std::getenv(variable);
   const std::string word = normalized(text ? text : "");
@@ -61,7 +61,7 @@ void ShmTransport::read_environment() {
 }
 
 void ShmTransport::allow_probe(size_t moved) {
-  // Many ranks that share cores have no place that could be measured.
+  // Many ranks that share cores have no stable placement to measure.
   if (rank() != 0 || size() == 1 || forced_stores_ >= 0 || (many_ && crowded_)) return;
   if (pace_.due(seconds(), moved)) asking_ = true;
 }
@@ -71,7 +71,7 @@ uint8_t ShmTransport::choices() const {
   return uint8_t((findings_.streams ? shm::kStreams : 0) | copies);
 }
 
-// All go by what rank 0 found from here on, the operation that waits for it among the first.
+// Distributes rank 0's choices, which apply from the current operation on.
 void ShmTransport::take_findings(Deadline deadline) {
   constexpr int kBits = 8;
   std::atomic<uint32_t>& chosen = probe_flags_[0].chosen;
@@ -86,7 +86,7 @@ void ShmTransport::take_findings(Deadline deadline) {
   chosen_ = uint8_t(chosen.load(std::memory_order_relaxed));
 }
 
-// A flag each way, at the same time.
+// Synchronizes with one peer by a flag each way.
 void ShmTransport::barrier_with(int peer, Deadline deadline) {
   shm::ProbeFlags& flags = probe_flags_[rank() == 0 ? peer : rank()];
   std::atomic<uint32_t>& mine = rank() == 0 ? flags.there : flags.back;
@@ -97,7 +97,7 @@ void ShmTransport::barrier_with(int peer, Deadline deadline) {
   wait_until([&] { return int32_t(other.load(std::memory_order_acquire) - count) >= 0; }, peer, deadline);
 }
 
-// Seconds in which kProbedBytes came to the peer and as many from it.
+// Returns the seconds taken to exchange kProbedBytes with the peer.
 double ShmTransport::exchange(int peer, Stores stores, size_t place, Deadline deadline) {
   std::byte landed[4096];
   barrier_with(peer, deadline);
@@ -106,13 +106,13 @@ double ShmTransport::exchange(int peer, Stores stores, size_t place, Deadline de
   barrier_with(peer, deadline);
   for (size_t at = 0; at < kProbedBytes; at += sizeof landed) {
     copy_into(landed, bounce(peer, place) + at, sizeof landed, Stores::ordinary);
-    asm volatile("" : : "r"(landed) : "memory");  // the copy is meant
+    asm volatile("" : : "r"(landed) : "memory");  // This keeps the compiler from removing the copy.
   }
   barrier_with(peer, deadline);
   return seconds() - begin;
 }
 
-// The time of one flag each way, the least of many; 0 if the two seem to take turns on one core.
+// Returns the shortest time of a flag exchange, or 0 if the two ranks seem to share a core.
 float ShmTransport::flag_ns(int peer, Deadline deadline) {
   double least = 1;
   for (int i = 0; i < kFlags; ++i) {
@@ -123,7 +123,7 @@ float ShmTransport::flag_ns(int peer, Deadline deadline) {
   return least < kSwitchSeconds ? float(least * 1e9) : 0;
 }
 
-// All others, or of many a few that are spread evenly: ranks are bound to cores in order, or to sockets in turn.
+// Returns all other ranks, or in a large group an even sample, since ranks are bound to cores or sockets in order.
 std::vector<int> ShmTransport::probed_peers() const {
   constexpr int kSampled = 4;
   std::vector<int> peers;
@@ -132,7 +132,7 @@ std::vector<int> ShmTransport::probed_peers() const {
   return peers;
 }
 
-// Rank 0 with each of those in turn, then, where each has a core of its own, with the farthest.
+// Measures the latency from rank 0 to each probed peer and then, unless ranks share cores, copies to the farthest.
 void ShmTransport::probe(Deadline deadline) {
   asking_ = false;
   const double begin = seconds();

@@ -1,5 +1,5 @@
-// What this machine's cores are like to one another, found out by trying: a flag there and back, then the same bytes
-// brought to the other rank by each kind of store. Ranks move between cores, so it is tried again now and then.
+// The measured cost of communication between this machine's cores: a flag's latency, and a copy with each kind of
+// store. Ranks move between cores, so the probe is repeated periodically.
 #pragma once
 #include <cstdint>
 #include <string>
@@ -13,7 +13,7 @@ struct Findings {
   bool streams = false;  // into bounce buffers
 };
 
-// "a flag takes 26 ns to the farthest rank; 32 KiB both ways take 2.1 us by ordinary stores, ..."
+// Formats findings: "a flag takes 26 ns to the farthest rank; 32 KiB both ways take 2.1 us by ordinary stores, ...".
 std::string describe(const Findings& findings);
 
 }  // namespace pycoll

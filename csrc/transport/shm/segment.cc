@@ -20,8 +20,8 @@ namespace {
 
 constexpr size_t kHugePage = 2 << 20;
 
-// A peer's file descriptor, copied by the kernel (Linux 5.6) without /proc. It asks for the rights of a debugger, which
-// many systems give to a process's parents only. -1 if it cannot be had.
+// Duplicates a peer's descriptor without /proc (Linux 5.6), or returns -1. That needs a debugger's rights, which many
+// systems give only to a process's ancestors.
 int copy_descriptor(int pid, int fd) {
   const int process = open_pidfd(pid);
   if (process < 0) return -1;
@@ -30,7 +30,7 @@ int copy_descriptor(int pid, int fd) {
   return copy;
 }
 
-// The end of a sentence that names the limit, if this process has one.
+// Returns the end of a sentence that names the limit, if this process has one.
 std::string limit_to_raise(int resource, const char* name) {
   rlimit limit;
   if (getrlimit(resource, &limit) != 0 || limit.rlim_cur == RLIM_INFINITY) return "";
@@ -48,7 +48,7 @@ int open_descriptor(int pid, int fd) {
 }
 
 std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
-  // Huge pages need an address that is a multiple of theirs: more is reserved, and the rest given back.
+  // Huge pages need an aligned address, so more is reserved and the excess is unmapped.
   void* at = MAP_FAILED;
   void* const reserved =
       mmap(nullptr, bytes + kHugePage, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);

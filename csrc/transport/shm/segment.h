@@ -14,11 +14,11 @@ int open_descriptor(int pid, int fd);
 class Segment {
  public:
   static std::shared_ptr<Segment> create(size_t bytes);
-  // The segment that process `pid` of this node created and still holds open as descriptor `fd`.
+  // Maps the segment that process `pid` of this node created and still holds open as descriptor `fd`.
   static std::shared_ptr<Segment> open(int pid, int fd, size_t bytes);
-  // Equal for processes of one host whose credentials let each open the other's segments.
+  // Returns a key that is equal for processes of one host whose credentials let them open each other's segments.
   static std::string access_key();
-  // Ordinary memory of this process, for ranks that are its threads.
+  // Allocates ordinary memory of this process, for ranks that are its threads.
   static std::shared_ptr<Segment> local(size_t bytes);
   ~Segment();
   Segment(const Segment&) = delete;
@@ -27,14 +27,13 @@ class Segment {
   std::byte* data() const { return data_; }
   size_t bytes() const { return bytes_; }
   int fd() const { return fd_; }
-  // From now on these bytes, whole pages, are this process's alone: what is in them stays, and others that have the
-  // segment see no change any more, nor make one.
+  // Makes these whole pages private to this process. Their contents stay, and no further change is shared either way.
   void detach(size_t offset, size_t bytes);
   // Allocates and maps these pages at once, and leaves their contents. Before Linux 5.14 it does nothing.
   void populate(size_t offset, size_t bytes);
   // Frees the whole pages of this part in all processes. Their contents are undefined afterwards.
   void discard(Bytes part);
-  // To be called once every peer has opened it: the mapping stays, the descriptor goes.
+  // Closes the descriptor and keeps the mapping. Call it once every peer has opened the segment.
   void close_fd();
 
  private:

@@ -13,31 +13,31 @@
 namespace pycoll {
 namespace {
 
-// Ranks try at the first barrier to read their peers, and show the outcome at the second: by then all know of all.
+// Ranks test at the first barrier whether they can read their peers, and publish the outcome at the second.
 constexpr uint32_t kProbeBarriers = 2;
 
-// Looks within which peers come that come together; only a rank that waits longer runs the progress hook. They are
-// fewer than any makes before it sleeps.
+// The polls before a wait runs the progress hook. Peers that arrive together do so sooner, and no rank sleeps sooner.
 constexpr int kFreeLooks = 19;
-// Looks after which a rank shows that it waits: fewer than any makes before it gives its core away.
+// The polls after which a rank publishes that it waits. No rank yields its core sooner.
 constexpr int kShownLooks = 18;
 
-// Seconds between probes, and at least, if cores seem to have moved. One takes 0.02 to 0.1 ms; where ranks share cores
-// they wait for each other in it.
+// The usual seconds between probes, and the minimum when ranks seem to have moved. A probe takes 0.02 to 0.1 ms; ranks
+// that share cores wait for each other in it.
 constexpr double kEvery = 0.05, kLeast = 0.01, kEveryCrowded = 0.25;
 
 // Where many ranks share cores, more ranks that sum add no speed, and each has to map a page of every other's buffer.
 constexpr size_t kLeastSummed = 16 << 10;
 
 constexpr size_t kLongStride = 32 << 10;  // bytes of long messages after which a wait begins anew
-// From here on a message does not stay in the caches beside its original, and is written past them.
+// The size from which a message and its original do not fit the caches, so that it is written with streaming stores.
 constexpr size_t kUncachedBytes = 8 << 20;
 
 // Seconds without progress after which a receiver counts as busy. One that only waits for a core is mostly back by
 // then.
 constexpr double kBusy = 0.01;
 
-// A rank that has slept finds all there at once, and knows only that `seen` was late. Who has not waited came last.
+// Returns the rank that arrived last: the first from `seen` on that has not waited. A rank that has slept finds all
+// present at once, and knows only that `seen` was late.
 int last_of(Arrivals arrivals, int seen, int size) {
   for (int peer = seen; peer < size; ++peer)
     if (!arrivals[peer].waits.load(std::memory_order_relaxed)) return peer;
@@ -96,8 +96,8 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
   if (size() > 2 && own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
   last_to_come_ = last == trace::kNobody ? last : control_.world_rank(last);
   if (phases) phases->end_wait(last_to_come_);
-  // Nobody could go on before the last one came, and that one is here: it is soon enough to wake sleepers now, when the
-  // fence that this takes no longer waits for the store above.
+  // Sleepers are woken only now. None could proceed before the last arrival, and by now the fence no longer has to wait
+  // for the store above.
   control_.notify_all();
 }
 
@@ -110,7 +110,7 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
     if (complete && tree_.summary().agreed) complete();
     tree_.release(barriers_);
   }
-  // Only now: a rank that dies on its way up the tree is one that the others wait for.
+  // This comes last, so that a rank which dies on its way up the tree still counts as awaited.
   own.barrier.store(barriers_, std::memory_order_release);
 }
 
@@ -162,8 +162,8 @@ int ShmTransport::reducers(size_t bytes, int ranks) const {
   return many_ && crowded_ ? int(std::clamp(bytes / kLeastSummed, size_t(1), size_t(ranks))) : ranks;
 }
 
-// The short places of all ranks lie side by side, so that reading them takes few pages. Such a place is its length and
-// which of the two it is.
+// The short slots of all ranks are adjacent, so that reading them touches few pages. `place` encodes the length and
+// which of the two slots it is.
 std::byte* ShmTransport::short_place(int peer, size_t place) const {
   const size_t second = place & 1, lines = place - kShortPlace - second;
   return segment_->data() + layout_.short_places + second * shm::kShortMost * (layout_.ranks + 1) +
@@ -172,7 +172,7 @@ std::byte* ShmTransport::short_place(int peer, size_t place) const {
 
 size_t ShmTransport::allocate(size_t bytes) {
   const size_t lines = (bytes + shm::kLine - 1) / shm::kLine * shm::kLine;
-  // Two places in turn do where no probe allocates. Ranks that share cores find nothing in the caches anyway.
+  // Two alternating slots suffice where no probe allocates. Ranks that share cores find nothing in the caches anyway.
   if (many_ && lines <= shm::kShortMost) return kShortPlace + lines + ((allocated_ ^= size_t(1) << 32) >> 32);
   if (many_ && crowded_) return uint32_t(allocated_ ^= kCrowdedBlock);
   // One word has the places in both rings, so that take_back() restores both.
@@ -331,7 +331,7 @@ void ShmTransport::notify(const Queue& queue) {
   }
 }
 
-// Writes what there is room for of the first message of the queue; true if it is all sent.
+// Writes as much of the queue's first message as fits. Returns true once all of it is sent.
 [[gnu::always_inline]] inline bool ShmTransport::write(Queue& queue, shm::Channel& to) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   if (!transfer.begun)
@@ -356,7 +356,7 @@ void ShmTransport::notify(const Queue& queue) {
   return transfer.complete;
 }
 
-// The same, into the channel's own ring or its overflow.
+// Calls write() on the channel's own ring or, if the receiver is busy, on its overflow ring.
 bool ShmTransport::push(Queue& queue) {
   Transfer& transfer = transfers_[queue.tickets.front()];
   queue.overflows = queue.overflows && !queue.overflow->is_empty();

@@ -19,28 +19,28 @@ namespace pycoll {
 
 namespace shm {
 
-inline constexpr size_t kProbedBytes = 32 << 10;  // in each way that a probe tries
+inline constexpr size_t kProbedBytes = 32 << 10;  // what a probe copies with each kind of store
 
-// Bits of Arrival::can: what a rank has found.
+// Bits of Arrival::can, a rank's capabilities.
 inline constexpr uint8_t kReadsPrivate = 1;  // it can read all its peers' memory
 inline constexpr uint8_t kIsReached = 2;     // heavy fences reach it
 
-// Bits of Arrival::chosen: of rank 0, what all go by from this barrier on.
+// Bits of Arrival::chosen: rank 0's choices, which all ranks follow from this barrier on.
 inline constexpr uint8_t kProbe = 1;         // all probe now
 inline constexpr uint8_t kStreams = 2;       // into bounce buffers by streaming stores
 inline constexpr uint8_t kSingleCopy = 4;    // the user wants large private arrays to be read where they are
-inline constexpr uint8_t kNoSingleCopy = 8;  // the user wants none to be
+inline constexpr uint8_t kNoSingleCopy = 8;  // the user forbids that
 
 }  // namespace shm
 
 class ShmTransport final : public Transport, public SharedMemory {
  public:
-  // overflow: bytes for each rank's messages to neighbours that are busy. Only a group on several nodes has them.
+  // Returns a segment's size. `overflow` is a rank's room for messages to busy neighbours, in multi-node groups only.
   static size_t segment_bytes(int size, bool has_other_nodes = false, size_t overflow = 0) {
     const size_t more = kHostBufferBytes + size_t(size) * overflow;
     return shm::SegmentLayout(size).bytes + (has_other_nodes && size > 1 ? more : 0);
   }
-  // The segment is zeroed and segment_bytes(size) long; members are in rank order; `cores` is what all of them run on.
+  // Opens a zeroed segment of segment_bytes(size) bytes. `members` are in rank order, and run on `cores` cores in all.
   ShmTransport(std::shared_ptr<Segment> segment, int rank, std::vector<Member> members, int cores);
 
   std::string name() const override { return "shm"; }
@@ -58,12 +58,11 @@ class ShmTransport final : public Transport, public SharedMemory {
   void abandon() override;
   Peers& peers() override { return control_; }
   Wakeup* wakeup() override { return &control_; }
-  // Three barriers: the first shows where each rank's memory is, the second whether it can be read, the third what it
-  // is like.
+  // Runs three barriers: to publish each rank's memory, to test whether it can be read, and to probe the machine.
   std::string warm_up(Deadline deadline) override;
 
   SharedMemory* shared() override { return this; }
-  // Probes the machine if rank 0 asked for it.
+  // Waits for all ranks, and probes the machine if rank 0 asked for it.
   void barrier(Deadline deadline) override;
   bool first_barrier(Deadline deadline, const std::function<void()>& complete) override;
   size_t allocate(size_t bytes) override;
@@ -76,26 +75,26 @@ class ShmTransport final : public Transport, public SharedMemory {
   Bytes host_buffer() override;
   bool release_buffers() override;
   void set_throttled() { control_.set_throttled(); }
-  // Where ranks share cores each barrier takes a switch from one to another.
+  // Returns larger blocks where ranks share cores, since each barrier then costs a context switch.
   size_t block_bytes() const override { return crowded_ ? kCrowdedBlock : SharedMemory::block_bytes(); }
   int reducers(size_t bytes, int ranks) const override;
   Stores bounce_stores() const override { return chosen_ & shm::kStreams ? Stores::streaming : Stores::ordinary; }
   bool offers(ConstBytes array, bool exchanged) const override;
   void read(int peer, Bytes to, uint64_t from) override;
-  // Rank 0 then asks for a probe at the next barrier, if one is due.
+  // Lets rank 0 ask for a probe at the next barrier, if one is due.
   void allow_probe(size_t moved = 0) override;
 
  private:
   static constexpr size_t kCrowdedBlock = 256 << 10;
-  static constexpr size_t kShortPlace = shm::kBounceBytes;  // the first that is not in the long ring
+  static constexpr size_t kShortPlace = shm::kBounceBytes;  // the first offset outside the long ring
 
   struct Transfer {
     std::byte* data;
     size_t bytes, done;
     int peer;
     bool begun, complete;
-    bool followed;  // by another at once, with which the receiver gets to see it
-    bool offered;   // to be read where it lies, and the receiver has not answered yet
+    bool followed;  // Another message follows at once, and both are published together.
+    bool offered;   // It is offered for reading in place, and the receiver has not answered yet.
     uint32_t tag;
   };
   // A message that had no receive, and was in the way of one with another tag.
@@ -109,13 +108,13 @@ class ShmTransport final : public Transport, public SharedMemory {
     int peer;
     Traffic traffic;
     bool sending;
-    bool quiet = false;  // Among many: nothing has come since the last look, and the doorbell will tell when it does.
-    Queue** lease = nullptr;  // Among many: its entry among the holders of a pool's rings, if it has one of them.
-    // A user's messages go on here if the receiver is busy, until it has read them all. The sender writes to `channel`
-    // only while this is empty, so whatever `channel` holds is older.
+    bool quiet = false;       // In large groups: nothing is pending, and the doorbell will signal new data.
+    Queue** lease = nullptr;  // In large groups: its entry in `holders_`, if it has a pooled ring.
+    // The ring that takes point-to-point messages for a busy receiver, until it has read them all. The sender writes to
+    // `channel` only while this is empty, so whatever `channel` holds is older.
     std::optional<shm::Channel> overflow = {};
     bool overflows = false;
-    double stalled_since = 0;  // 0: the sender's last attempt got further.
+    double stalled_since = 0;  // 0 if the sender's last attempt made progress
     std::vector<Unexpected> unexpected = {};
 
     shm::Channel& to_read() { return overflow && overflow->has_bytes() && !channel.has_bytes() ? *overflow : channel; }
@@ -177,8 +176,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   bool is_suspended_ = false;  // This rank has arrived at the last barrier, and has yet to wait for the others.
   uint64_t long_allocations_ = 0;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
-  Findings findings_;  // of rank 0; on others, what it found is known by its choices alone
-  Pace pace_;          // of probes
+  Findings findings_;                                 // Only rank 0 has them; the others know just its choices.
+  Pace pace_;                                         // the schedule of probes
   uint32_t probes_ = 0;
   std::vector<uint64_t> probed_array_;  // private memory that probes copy; begins with its address
   bool probed_ = false, reads_private_ = false, all_read_private_ = false;
@@ -190,7 +189,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::vector<std::unique_ptr<Queue>> queues_;  // [peer][traffic class][sending], made on first use
   std::vector<Queue*> active_;                  // those with tickets, unless they are quiet
   std::array<std::array<std::deque<Queue*>, 2>, kTraffics>
-      holders_;  // of each pool's rings that have been used; null: free
+      holders_;  // the user of each pooled ring, or null if it is free
 };
 
 }  // namespace pycoll

@@ -1,4 +1,4 @@
-// A rank that sleeps in epoll cannot be woken by a futex, so its neighbours write to a pipe that it watches.
+// Pipes by which neighbours wake a rank that sleeps in epoll, where a futex cannot.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -9,16 +9,16 @@ namespace pycoll::shm {
 
 class WakePipes {
  public:
-  // It lies in shared memory. The inode tells the pipe from a later file with the same descriptor.
+  // A pipe's identity in shared memory. The inode tells the pipe from a later file with the same descriptor.
   struct Address {
     std::atomic<int32_t> fd;
     std::atomic<uint64_t> inode;
   };
 
   ~WakePipes();
-  // Returns the end to read from. Raises TransportError.
+  // Creates this rank's pipe and returns its read end. Raises TransportError.
   int create(Address& own, int world_rank);
-  // If the pipe cannot be opened, its rank wakes up at its next check for failures. Any thread may call this.
+  // Wakes a rank; any thread may call it. If the pipe cannot be opened, the rank wakes at its next check for failures.
   void wake(int pid, const Address& address);
 
  private:

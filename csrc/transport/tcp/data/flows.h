@@ -1,6 +1,6 @@
-// How many connections share what goes to a near peer. One fills a line, unless the network holds each flow to a rate
-// of its own, as clouds do. Nothing but goodput tells such a cap from a full line. So twice as many are tried now and
-// then, or half as many, and the larger number stays only if it sends clearly more.
+// Chooses the number of connections to a near peer. One fills a link, unless the network caps each flow, as clouds do.
+// Only goodput tells such a cap from a full link. So twice or half as many are tried periodically, and the larger
+// number stays only if it sends clearly more.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -8,7 +8,7 @@
 
 namespace pycoll::tcp {
 
-// What the connections to a peer have done, and have yet to do.
+// The delivered and pending bytes of all connections to a peer.
 struct Backlog {
   uint64_t arrived = 0;  // bytes
   uint64_t waiting = 0;  // bytes that the system has taken, and that have not arrived
@@ -18,15 +18,15 @@ struct Backlog {
 class Flows {
  public:
   static constexpr size_t kMost = 16;
-  static constexpr size_t kChunk = 64 << 10;  // bytes that a connection takes in its turn
+  static constexpr size_t kChunk = 64 << 10;  // bytes that a connection sends per turn
 
-  // To be used now, perhaps on trial.
+  // Returns the number of connections to use now, perhaps as a trial.
   size_t count() const { return count_; }
-  // That has proved best so far, and the bytes a second that they sent.
+  // Returns the best number of connections so far; goodput() is their rate in bytes per second.
   size_t best() const { return best_; }
   double goodput() const { return goodput_; }
 
-  // Asked now and then while something is sent; now: in seconds. Only the time counts in which all had work to do.
+  // Takes a sample at `now`, in seconds. Call it periodically while sending. Only time in which all were busy counts.
   void look(const Backlog& backlog, double now) {
     const double seconds = now - looked_, bytes = double(backlog.arrived) - double(before_.arrived);
     const double stalled = backlog.stalled - before_.stalled;
@@ -50,17 +50,17 @@ class Flows {
   }
 
  private:
-  static constexpr double kMeasure = 0.05, kWarmUp = 0.02;    // seconds of a measurement, and before it
-  static constexpr double kGap = 0.02;                        // seconds between two looks that hide no long pause
+  static constexpr double kMeasure = 0.05, kWarmUp = 0.02;  // seconds of a measurement, and before it
+  static constexpr double kGap = 0.02;                      // Samples closer than this, in seconds, hide no long pause.
   static constexpr double kFirstRest = 1, kLongestRest = 64;  // seconds after a trial that changed nothing
-  static constexpr double kGain = 1.15;                       // times the goodput, for twice the connections
-  static constexpr double kStalled = 0.25;                    // of the time: the receiver is the limit
+  static constexpr double kGain = 1.15;                       // the goodput factor that justifies twice the connections
+  static constexpr double kStalled = 0.25;  // the share of time stalled at which the receiver is the limit
 
   void begin_trial(double goodput) {
     goodput_ = goodput;
     if (best_ == 1 || best_ == kMost) more_ = best_ == 1;
     count_ = more_ ? 2 * best_ : best_ / 2;
-    skip_ = kWarmUp + std::min(kFirstRest, double(before_.waiting) / goodput);  // what waits was shared out before
+    skip_ = kWarmUp + std::min(kFirstRest, double(before_.waiting) / goodput);  // the backlog uses the old count
   }
 
   void judge(double goodput) {

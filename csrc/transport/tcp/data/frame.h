@@ -1,5 +1,5 @@
-// What goes before every chunk of a message. Chunks travel over whichever connection is free, so each says where it
-// belongs. See docs/wire.md.
+// The header of each chunk of a message. Chunks travel over whichever connection is free, so each says where it
+// belongs. See docs/internals/wire.md.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -10,12 +10,12 @@ struct Frame {
   static constexpr size_t kMost = 256 << 10;  // bytes of a chunk
 
   uint32_t message;              // its number between two ranks of a group, by traffic class and tag
-  uint32_t bytes : 27;           // of this chunk
+  uint32_t bytes : 27;           // the length of this chunk
   uint32_t tag : 4;              // as Transport::set_tag()
   uint32_t again : 1;            // it has been sent before, over another connection
-  uint64_t at;                   // where it lies in the message
+  uint64_t at;                   // the chunk's offset in the message
   uint64_t total : 48;           // bytes of the message
-  uint64_t compressed : 16 = 0;  // So many bytes follow if the chunk is compressed; otherwise this is 0.
+  uint64_t compressed : 16 = 0;  // the chunk's compressed length, or 0 if it is not compressed
 
   size_t payload() const { return compressed ? size_t(compressed) : size_t(bytes); }
 };

@@ -58,7 +58,7 @@ void Incoming::read(Stream& stream) {
   }
   const bool was_deferred = std::exchange(stream.is_deferred, false);
   if (!stream.connection) return;
-  // The mark never includes later frames, since those may be compressed, or may wait for this rank's answer.
+  // The low-water mark never includes later frames, since those may be compressed, or may wait for this rank's answer.
   if (in_background() && !stream.held_up)
     stream.is_deferred = stream.connection->defer_wakeup(stream.within ? stream.rest.size() : 0);
   else if (was_deferred)
@@ -69,7 +69,7 @@ void Incoming::delay_acknowledgements() {
   if (last_ && last_->connection && ordered_) last_->connection->on_socket(&Socket::delay_acknowledgements);
 }
 
-// False if the stream has to wait: for the peer, or for somebody who wants the next message.
+// Takes one step of reading. Returns false if the stream has to wait for the peer, or for a receive to be posted.
 bool Incoming::advance(Stream& stream) {
   if (!stream.within) return begin_chunk(stream);
   take_ahead(stream);
@@ -83,7 +83,7 @@ bool Incoming::begin_chunk(Stream& stream) {
   std::memcpy(&stream.frame, stream.ahead.data() + stream.begin, sizeof(Frame));
   const Frame& frame = stream.frame;
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= Frame::kMost, "tcp: got a chunk of ", uint32_t(frame.bytes), " bytes");
-  // Other connections may not be here yet, and have brought nothing; this one may bring a chunk twice all the same.
+  // A chunk may be a duplicate even if the other connections have not been accepted yet.
   const bool spare = !ordered_ && (streams_.size() > 1 || frame.again) && is_spare(frame);
   const bool early = is_early(frame);
   stream.held_up = early && !may_hide_wanted(frame);
@@ -110,13 +110,13 @@ bool Incoming::may_hide_wanted(const Frame& frame) const {
   return std::ranges::any_of(wanted_, [&](const Wanted& wanted) { return may_repeat || wanted.tag != frame.tag; });
 }
 
-// Where the chunk's message is in `wanted_`, or the size of that.
+// Returns the index of the chunk's message in `wanted_`, or wanted_.size().
 size_t Incoming::place_of(const Frame& frame) const {
   const auto is_it = [&](const Wanted& wanted) { return wanted.number == frame.message && wanted.tag == frame.tag; };
   return size_t(std::ranges::find_if(wanted_, is_it) - wanted_.begin());
 }
 
-// Where a chunk goes that is not early. Raises TransportError if it fits nowhere.
+// Returns the destination of a chunk whose receive is posted. Raises TransportError if it fits nowhere.
 Bytes Incoming::landing(const Frame& frame) const {
   const size_t place = place_of(frame);
   PYCOLL_CHECK_AS(TransportError, place < wanted_.size(), "tcp: message ", frame.message, " came again");
@@ -151,7 +151,7 @@ void Incoming::take_ahead(Stream& stream) {
   stream.rest = stream.rest.subspan(count);
 }
 
-// Once nothing is left ahead of a chunk, it is received where it goes, and what follows it is read ahead.
+// Reads the rest of the chunk into its destination, and what follows it into the read-ahead buffer.
 bool Incoming::receive(Stream& stream) {
   if (!stream.readable) return false;
   std::memmove(stream.ahead.data(), stream.ahead.data() + stream.begin, stream.end - stream.begin);
@@ -176,7 +176,7 @@ bool Incoming::receive(Stream& stream) {
   const size_t direct = std::min(*got, stream.rest.size());
   stream.rest = stream.rest.subspan(direct);
   stream.end += *got - direct;
-  // Where less came than there was room for, nothing is left; the end of the stream is told apart.
+  // A short read means that the socket is empty. The end of the stream has its own event.
   stream.readable = stream.ending || *got == to[0].iov_len + to[1].iov_len;
   return true;
 }
@@ -191,8 +191,8 @@ void Incoming::finish_chunk(Stream& stream) {
   land(stream.frame);
 }
 
-// A chunk is where it belongs. Chunks that overlap pass landing() while they are under way side by side, and none of
-// them may go on writing into a message that is done.
+// Accounts for a chunk that has reached its destination. Chunks that overlap pass landing() while they are under way
+// side by side, and none of them may go on writing into a message that is done.
 void Incoming::land(const Frame& frame) {
   const auto place = wanted_.begin() + ptrdiff_t(place_of(frame));
   Wanted& wanted = *place;

@@ -1,6 +1,6 @@
-// The messages of one traffic class that a peer sends to this rank: received straight into the memory where they are
-// wanted. What nobody wants yet stays with the system, whose buffers are full some time; then the sender waits. It is
-// put aside only if something that is wanted may lie behind it.
+// The receiving side of one traffic class from a peer, which reads straight into the posted buffers. A message without
+// a posted receive stays in the kernel, whose buffers eventually fill and block the sender. It is copied aside only if
+// a wanted message may lie behind it.
 #pragma once
 #include <array>
 #include <deque>
@@ -16,34 +16,33 @@ namespace pycoll::tcp {
 
 class Incoming {
  public:
-  // The next message with that tag, in the order sent, goes to `to`. done is set to true when it is there.
+  // Posts a receive into `to` for the next message with that tag. `done` is set once it has arrived.
   void want(Bytes to, bool& done, uint32_t tag = 0);
 
-  // The next stream; ready() calls it by its place among them. number: as the sender numbers it.
+  // Adds a stream that the sender calls `number`. ready() identifies it by its index here.
   void add(SharedConnection connection, uint32_t number);
-  // The way back of a connection that this rank has made, and that the peer may come to use.
+  // Adds the reverse direction of a connection that this rank has opened, which the peer may start to use.
   void add_way_back(SharedConnection connection);
-  // Whether no chunk comes twice, and each stream keeps the order of messages. Then none has to be put aside.
+  // Sets whether chunks come only once, and in message order on each stream. Then none has to be copied aside.
   void expect_order(bool ordered) { ordered_ = ordered; }
   size_t streams() const { return streams_.size(); }
   bool has(uint32_t number) const;
-  // The stream can be read again. ending: a short read may not be the last.
+  // Marks a stream as readable. With `ending`, a short read may not be the last.
   void ready(size_t place, bool ending) {
     if (place >= streams_.size()) return;
     streams_[place]->readable = true;
     streams_[place]->ending |= ending;
   }
-  // Takes what there is. Raises TransportError if it cannot be right.
+  // Reads all that has arrived. Raises TransportError for invalid data.
   void read();
-  // The same without being told that there is something, of the ordered stream that has brought the last chunk.
+  // Reads the ordered stream that brought the last chunk, without waiting for an epoll event.
   void try_read();
-  // Whether that stream is in a long chunk, and wakes its thread only when the rest has come.
+  // Whether the last active stream is within a long chunk, and wakes its thread only once the rest has arrived.
   bool is_deferred() const { return last_ && last_->is_deferred; }
-  // For that stream, if nothing is sent back over it that acknowledgements could travel with.
+  // Delays the acknowledgements of the last active stream, for when no data goes back that could carry them.
   void delay_acknowledgements();
 
-  // Whether a message that is wanted may still come: some stream has not ended, nor is it held up by one that nobody
-  // wants.
+  // Whether a posted receive may still complete: some stream has neither ended nor is blocked by an unwanted message.
   bool open() const;
   // Whether a stream has lost bytes, or has ended within a chunk that no other has brought or can bring.
   bool broken() const;
@@ -54,25 +53,25 @@ class Incoming {
     Bytes to;
     size_t missing;
     bool* done;
-    std::vector<uint64_t> chunks;  // where those lie that have come
+    std::vector<uint64_t> chunks;  // the offsets of the chunks that have arrived
   };
   struct Stream {
     SharedConnection connection;
     uint32_t number;
     bool readable = true, ending = false, held_up = false, is_deferred = false;
     Frame frame{};
-    Bytes rest{};  // of the chunk under way, where it goes
+    Bytes rest{};  // the unfilled part of the current chunk's destination
     bool within = false;
-    bool spare = false;  // the chunk has come by another stream, and goes nowhere
+    bool spare = false;  // The chunk is a duplicate, and is discarded.
     bool early = false;  // The chunk goes to `aside`, since it is compressed or nobody wants its message yet.
     std::vector<std::byte> aside{};
-    // What came behind a chunk: the next frames, and short chunks.
+    // The read-ahead buffer, for the frames and short chunks that follow a chunk.
     std::array<std::byte, 4096> ahead{};
     size_t begin = 0, end = 0;
   };
 
-  // A chunk of a message that nobody wants yet, taken from a stream that another one may need. A compressed
-  // chunk takes the same way, and is decoded once it is whole and wanted.
+  // A chunk without a posted receive, copied aside so that it does not block its stream. A compressed chunk is also
+  // held here, and decoded once it is complete and its receive is posted.
   struct Early {
     Frame frame;
     std::vector<std::byte> bytes;
@@ -94,12 +93,12 @@ class Incoming {
   void finish_chunk(Stream& stream);
 
   std::vector<std::unique_ptr<Stream>> streams_;
-  Stream* last_ = nullptr;  // that has brought the last chunk
+  Stream* last_ = nullptr;  // the stream that brought the last chunk
   bool ordered_ = false, called_ = false, failed_ = false;
   bool has_cut_header_ = false;         // A stream has ended within the header of a frame.
-  std::deque<Wanted> wanted_;           // that are not complete
+  std::deque<Wanted> wanted_;           // the posted receives that are not complete
   std::array<uint32_t, kTags> next_{};  // by tag, the number of the first message that nobody has wanted
-  std::vector<std::byte> nowhere_;      // what is spare
+  std::vector<std::byte> nowhere_;      // the destination of duplicate chunks
   std::vector<Early> early_;
   std::vector<Frame> cut_;  // chunks within which streams have ended
 };

@@ -10,15 +10,16 @@ namespace pycoll::tcp {
 
 class LinkRate {
  public:
-  // Bytes a second; infinity until there are a few samples.
+  // Returns the rate in bytes per second, or infinity until there are a few samples.
   double get() const { return rate_; }
 
-  // sent: bytes so far. The kernel has no new rate until more of them have been acknowledged. A sender that
+  // Whether to take a sample, after `sent` bytes in all. The kernel has no new rate until more bytes have been
+  // acknowledged. A sender that
   // compresses may leave the link idle for a while and then sees only bursts, so its samples span a longer time.
   bool is_due(uint64_t sent, double now, bool compresses) const {
     return sent - sent_ >= kBytes && now - sampled_ >= (compresses && count_ >= kSettled ? 16 : 1) * kInterval;
   }
-  // rate: 0 if the kernel has none. arrived: bytes so far. The first of them show only the latency.
+  // Adds the kernel's delivery rate, or 0 if it has none. The first `arrived` bytes show only latency, so are ignored.
   void add(double rate, uint64_t sent, uint64_t arrived, double now) {
     sent_ = sent;
     sampled_ = now;
@@ -37,7 +38,7 @@ class LinkRate {
   static constexpr uint64_t kBytes = 64 << 10;
   static constexpr double kInterval = 0.001;  // At this many seconds, the system call costs a fast link 0.1 %.
   static constexpr size_t kSettled = 6;
-  static constexpr double kSlow = 150e6, kUnknown = std::numeric_limits<double>::infinity();  // bytes a second
+  static constexpr double kSlow = 150e6, kUnknown = std::numeric_limits<double>::infinity();  // bytes per second
 
   std::array<double, 31> samples_{};
   size_t count_ = 0;

@@ -1,13 +1,13 @@
-// What epoll calls a connection of a transport: by its channel, and its places among the streams that come and go.
+// The epoll key of a connection: its channel, and its indices among the incoming and outgoing streams.
 #pragma once
 #include <cstdint>
 
 namespace pycoll::tcp {
 
 struct Name {
-  static constexpr uint64_t kNews = ~0ull;      // the number of the link's news
-  static constexpr uint64_t kNode = kNews - 1;  // of the pipe by which neighbours wake this rank
-  static constexpr uint64_t kNone = 0xffff;     // the place in a direction that is not used
+  static constexpr uint64_t kNews = ~0ull;      // the key of the link's notifications
+  static constexpr uint64_t kNode = kNews - 1;  // the key of the pipe by which neighbours wake this rank
+  static constexpr uint64_t kNone = 0xffff;     // the index of an unused direction
 
   uint64_t channel, in, out;
   static Name of(uint64_t number) { return {number >> 32, number >> 16 & kNone, number & kNone}; }

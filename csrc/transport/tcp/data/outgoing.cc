@@ -10,15 +10,15 @@
 namespace pycoll::tcp {
 namespace {
 
-// Of streams that share messages: bytes of a chunk; seconds for which each is given something to send, or bytes of all
-// before their speed is known.
+// Sizes for streams that share messages: the smallest and largest chunk, and the unsent bytes of all streams before
+// their speed is known. After that, each gets kSoon seconds' worth.
 constexpr size_t kLeast = 4 << 10, kMostShared = 32 << 10, kUnknown = 256 << 10;
 constexpr double kSoon = 0.02;
-constexpr double kSlow = 0.25;     // of the mean speed
-constexpr int kLongestPause = 64;  // calls of share()
-constexpr double kLook = 0.002;    // seconds between two looks for what takes long
-constexpr double kProbe = 0.2;     // seconds for which BBR probes the round trip
-constexpr double kUrgent = 4;  // times the patience after which it comes before what is new: the peer may wait for it
+constexpr double kSlow = 0.25;                 // A stream below this share of the mean speed is paused.
+constexpr int kLongestPause = 64;              // calls of share()
+constexpr double kLook = 0.002;                // seconds between two checks for late chunks
+constexpr double kProbe = 0.2;                 // seconds for which BBR probes the round trip
+constexpr double kUrgent = 4;                  // A chunk late by this many timeouts is resent before new ones.
 constexpr size_t kShort = 4 << 10;             // bytes that are not worth a stream's turn
 constexpr size_t kAtOnce = 1 << 20;            // bytes of a batch
 constexpr size_t kUnsentCompressed = 1 << 20;  // They last for a time slice on a link of 1 Gbit/s.
@@ -66,7 +66,7 @@ void Outgoing::discard() {
     if (stream->connection) stream->connection->discard();
 }
 
-// The system holds little for each, so that one that is slow misses its turns.
+// The kernel buffers little for each stream, so that a slow one misses its turns.
 void Outgoing::spread(size_t streams) {
   spread_ = std::min(streams, streams_.size());
   turn_ = 0;
@@ -106,8 +106,8 @@ Progress Outgoing::progress() const {
   return all;
 }
 
-// Each is given no more than it sends soon: what it is slow to send, another one can. One that is much slower than the
-// others gets nothing for a while, which is longer each time: a short message would wait in it.
+// Each stream gets only what it can send soon, so that others can take the rest. A much slower one is paused, for
+// longer each time, since a short message would be delayed in it.
 void Outgoing::share() {
   double all = 0, made = 0;
   for (const auto& stream : streams_) {
@@ -130,7 +130,7 @@ void Outgoing::share() {
   }
 }
 
-// A chunk a stream and turn, so that streams share a message.
+// Each stream gets one chunk per turn, so that the streams share a message.
 void Outgoing::write() {
   if (!keeps_) return write_in_turns();
   look();
@@ -143,7 +143,7 @@ void Outgoing::write() {
   }
 }
 
-// Until no stream takes any more. Short messages go by the first one, where the peer looks for them.
+// Writes round-robin until no stream accepts more. Short messages take the first one, which the peer polls.
 void Outgoing::write_in_turns() {
   for (const auto& stream : streams_)
     if (stream->writable && stream->chunks) write(*stream);
@@ -188,7 +188,7 @@ Outgoing::Message* Outgoing::next_message() {
 bool Outgoing::begin_chunk(Stream& stream) {
   Message* const next = stream.takes_chunks() ? next_message() : nullptr;
   if (!next) return false;
-  // Of a message that is alone each stream has an equal part: after a pause none may send more than some 14 KB at once.
+  // A lone message is split equally among the streams, since after a pause each may send only about 14 KB at once.
   size_t most = stream.chunk;
   if (keeps_ && sending_.size() == 1) most = std::min(most, std::max(kLeast, next->bytes.size() / streams_.size()));
   most -= most % kAligned;
@@ -241,7 +241,7 @@ void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::C
   stream.kept.add(frame, std::move(copy), Deadline::now(), end);
 }
 
-// Which chunks have arrived, and how long those of each stream may take.
+// Drops the chunks that have arrived, and updates each stream's timeout.
 void Outgoing::look() {
   const double now = Deadline::now();
   if (now - looked_ < kLook) return;
@@ -259,7 +259,7 @@ void Outgoing::look() {
     stream->patience = std::max(stream->connection->on_socket(&Socket::patience), window_ ? window_->delay(now) : 0);
     stuck &= stream->pause > 0 || stream->kept.since(now) < now - stream->patience;
   }
-  // Where those that are not slow bring nothing, as their line is cut, the slow ones have to.
+  // If the fast streams deliver nothing, as when their link is down, the slow ones resume.
   for (const auto& stream : streams_)
     if (stuck) stream->pause = 0;
   look_for_probes(now);
@@ -292,7 +292,7 @@ void Outgoing::note_arrivals(Stream& stream, uint64_t arrived) {
   if (meter_) meter_->arrive(bytes, stream.progress().round_trip - round_trip_, Deadline::now());
 }
 
-// What another stream should have brought long ago, as this one has brought what it was given much later.
+// Resends a chunk that is overdue on another stream, given that this stream has delivered much later ones.
 bool Outgoing::begin_late(Stream& stream, double times_patience) {
   if (!keeps_ || !stream.takes_chunks()) return false;
   const double since = stream.kept.since(Deadline::now());
@@ -310,7 +310,7 @@ bool Outgoing::begin_late(Stream& stream, double times_patience) {
   return false;
 }
 
-// True if all that was pending is written.
+// Writes the stream's batch, and returns true if all of it was written.
 bool Outgoing::write(Stream& stream) {
   std::array<iovec, 2 * kBatch> from;
   size_t parts = 0, skip = stream.written;
@@ -346,7 +346,7 @@ bool Outgoing::write(Stream& stream) {
   return stream.writable = !stream.chunks;
 }
 
-// A connection ends only when the peer takes nothing more. Returns false.
+// Closes all streams and returns false, since a connection ends only when the peer accepts nothing more.
 bool Outgoing::lose(const char* why) {
   reclaim_all();
   for (const auto& each : streams_) {
@@ -359,7 +359,7 @@ bool Outgoing::lose(const char* why) {
 }
 
 void Outgoing::finish_chunk(Stream& stream, const Frame& frame) {
-  if (stream.copy && std::exchange(stream.copy->written, true)) return;  // by another one, before
+  if (stream.copy && std::exchange(stream.copy->written, true)) return;  // Another stream wrote it first.
   Message& message = *std::ranges::find_if(
       sending_, [&](const Message& each) { return each.number == frame.message && each.tag == frame.tag; });
   --message.open;

@@ -21,60 +21,59 @@ namespace pycoll::tcp {
 
 // How the chunks of a message are compressed.
 struct Coding {
-  Compressor* compressor = nullptr;  // null: not at all
+  Compressor* compressor = nullptr;  // null if they are not compressed
   std::optional<DType> padded = {};  // They have elements of this type, and get a fixed length.
 };
 
 class Outgoing final : public SharedWindow::Sender {
  public:
-  // done is set to true when the system has taken all of it.
+  // Queues a message. `done` is set once the kernel has accepted all of it.
   void send(ConstBytes bytes, bool& done, Coding coding = {}, uint32_t tag = 0);
-  // From now on the memory of long messages stays in use when they are done, until it is reclaimed. The later that is,
-  // the less of it has to be copied.
+  // Keeps using the memory of long messages after they are done, until reclaim(). The later that comes, the less has to
+  // be copied.
   void lend() { lends_ = true; }
   void reclaim(ConstBytes bytes);
   void reclaim_all();
-  // Compressed chunks are copied for replay until they have arrived, so from now on the system takes only a few of
-  // them. This is not for the users' messages, which may rely on its buffers.
+  // Limits the compressed chunks in the kernel's buffers, since each is copied for replay until it has arrived. This is
+  // not for point-to-point messages, which may rely on those buffers.
   void limit_compressed() { limits_compressed_ = true; }
 
-  // The next stream; ready() calls it by its place among them. It gets no chunk before that.
+  // Adds a stream, which gets no chunk until ready() is called with its index.
   void add(SharedConnection connection);
-  // The first stream goes on over the way back of a connection that the peer has made. False, and nothing changes,
-  // while its own connection still has something to bring.
+  // Moves the first stream to the reverse direction of a connection that the peer has opened. Returns false, and
+  // changes nothing, while its own connection has data in flight.
   bool move_to(const SharedConnection& connection);
   size_t streams() const { return streams_.size(); }
-  // Of all streams; busy: the busiest one.
+  // Returns the statistics of all streams together; `busy` is that of the busiest.
   Progress progress() const;
-  // Whether one of the connections does, as Socket's.
+  // Whether any connection uses loss-based congestion control.
   bool follows_losses() const;
   Backlog backlog() const override;
-  // The stream can be written.
+  // Marks a stream as writable.
   void ready(size_t place);
-  // Gives the system what it takes.
+  // Writes as much as the kernel accepts.
   void write() override;
 
-  // Where chunks are not kept: from now on so many streams take turns.
+  // Sets how many streams take turns, where chunks are not kept.
   void spread(size_t streams);
 
-  // From now on chunks are kept until they have arrived. One that takes long goes over another stream as well; write(),
-  // called now and then, sees to it.
+  // Starts keeping chunks until they have arrived. Periodic calls of write() resend a late one over another stream.
   void keep() { keeps_ = true; }
   bool keeps() const { return keeps_; }
-  // From now on streams share messages, each by its speed, which is looked at now.
+  // Measures the speed of each stream, and shares messages among them accordingly.
   void share();
-  // From now on long chunks wait for room in this window.
+  // Makes long chunks wait for room in this window.
   void join(SharedWindow& window) { window_ = &window; }
-  // From now on, where chunks are kept, the messages with this tag go first, and then those of the tags that follow it.
+  // Gives priority to the messages with this tag, then to the tags that follow it, where chunks are kept.
   void prefer(const uint32_t& oldest_tag) { oldest_tag_ = &oldest_tag; }
-  // From now on the meter learns what is sent and what arrives, unless the peer is nearer than so many seconds.
+  // Reports sent and acknowledged bytes to the meter, unless the round trip is below `nearest` seconds.
   void feed(RateMeter& meter, double nearest) { meter_ = &meter, nearest_ = nearest; }
-  // Seconds to the peer and back, without queues, where chunks are kept; 0 before the first one.
+  // Returns the round trip without queueing in seconds, where chunks are kept, or 0 before the first chunk.
   double round_trip() const override { return round_trip_; }
 
-  // Why messages will never be sent, in the system's words; null if nothing stands in their way.
+  // Returns the system's error text if queued messages can never be sent, otherwise null.
   const char* broken() const { return sending_.empty() ? nullptr : broken_; }
-  // What has been sent need not arrive any more.
+  // Gives up the delivery of what has been sent.
   void discard();
 
  private:
@@ -83,31 +82,31 @@ class Outgoing final : public SharedWindow::Sender {
     ConstBytes bytes;
     bool* done;
     Coding coding;
-    size_t given = 0;    // to streams
+    size_t given = 0;    // bytes handed to streams
     size_t open = 0;     // chunks that streams have not written yet
-    bool begun = false;  // one without bytes has a chunk, too
+    bool begun = false;  // Even an empty message has one chunk.
     bool complete() const { return begun && open == 0 && given == bytes.size(); }
   };
   struct Chunk {
     Frame frame;
     ConstBytes bytes;
   };
-  static constexpr size_t kBatch = 8;  // chunks that the system is given at once
+  static constexpr size_t kBatch = 8;  // chunks per system call
   struct Stream {
     SharedConnection connection;  // null once it has ended
     bool writable = false;
     size_t chunk = Frame::kMost;    // bytes
-    double speed = 0;               // bytes a second; 0: the connection is not made yet
-    int pause = 0, next_pause = 1;  // calls of share() until it gets something again, as it is slow; and the next time
+    double speed = 0;               // bytes per second; 0: the connection is not made yet
+    int pause = 0, next_pause = 1;  // calls of share() that a slow stream sits out, now and next time
     std::array<Chunk, kBatch> batch{};
-    size_t chunks = 0, written = 0;       // in the batch; bytes of the first, with its frame
-    std::shared_ptr<Kept::Copy> copy{};   // of the chunk, where they are kept
+    size_t chunks = 0, written = 0;       // chunks in the batch; bytes written of the first, with its frame
+    std::shared_ptr<Kept::Copy> copy{};   // the current chunk, where chunks are kept
     std::vector<std::byte> compressed{};  // Where they are not kept, only the last chunk of a batch can be compressed.
-    uint64_t given = 0;                   // bytes, to the system
-    uint64_t metered = 0;                 // of those, that the meter knows to have arrived
+    uint64_t given = 0;                   // bytes handed to the kernel
+    uint64_t metered = 0;                 // bytes reported to the meter as arrived
     Kept kept{};
-    double patience = 1;  // seconds after which a chunk that another stream was given later should have arrived
-    // So many of its bytes have left, if it is probing the round trip while another stream can send.
+    double patience = 1;  // seconds after which a chunk counts as late, relative to another stream
+    // The bytes that have left, while this stream probes the round trip and another one can send.
     std::optional<uint64_t> held_from{};
     double loaded = 0;  // when it last had chunks that had not arrived
     bool takes_chunks() const { return pause == 0 && !held_from; }
@@ -136,7 +135,7 @@ class Outgoing final : public SharedWindow::Sender {
   std::array<uint32_t, kTags> next_{};  // by tag, the number of the next message
   size_t spread_ = 1, turn_ = 0;        // streams that take turns, and whose turn it is
   bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
-  double looked_ = 0;  // when, for chunks that take long
+  double looked_ = 0;  // when late chunks were last looked for
   SharedWindow* window_ = nullptr;
   const uint32_t* oldest_tag_ = nullptr;
   RateMeter* meter_ = nullptr;

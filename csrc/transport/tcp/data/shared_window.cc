@@ -5,20 +5,20 @@
 namespace pycoll::tcp {
 namespace {
 
-// After a pause, one of these round trips passes before the first byte is acknowledged. The rest is queued.
+// The window's size in round trips. After a pause, one passes before the first acknowledgement; the rest is queued.
 constexpr double kTargetTrips = 2.5;
-constexpr double kScheduling = 0.01;  // seconds by which a rank may look late
+constexpr double kScheduling = 0.01;  // seconds by which a rank's poll may be late
 constexpr double kSmallestWindow = 64 << 10;
-// In a window of so many bytes, in all and for each peer, the connections have enough packets in flight to find their
+// In a window of this many bytes, in all and for each peer, the connections have enough packets in flight to find their
 // shares. A limit would only keep them from it.
 constexpr double kOpenWindow = 512 << 10, kOpenPerPeer = 64 << 10;
-// A link that may be much faster than expected is only watched for so many samples. A limit on its connections' start
+// A link that may be much faster than expected is only watched for this many samples. A limit on its connections' start
 // would leave them with low estimates for long.
 constexpr int kTrials = 4;
-// A window that arrives within so many round trips has met no queue, and grows at once. Other samples get only this
+// A window that arrives within this many round trips has met no queue, and grows at once. Other samples get only this
 // weight, because acknowledgements that have queued behind the peers' own data arrive in bursts.
 constexpr double kUnqueuedTrips = 1.25, kSampleWeight = 0.25;
-// A peer that takes nothing for so many times the target is not waited for. Its bytes are not on the link.
+// A peer that takes nothing for this many times the target is not waited for. Its bytes are not on the link.
 constexpr double kStalledTargets = 2;
 // Bytes leave at this multiple of the metered rate, which can therefore still rise, after a burst of this share of a
 // round trip.
@@ -56,7 +56,7 @@ bool SharedWindow::admit(Sender& sender, size_t bytes, double now) {
     accounts_.push_back({&sender, sender.backlog().arrived, 0, now});
   in_flight_ += double(bytes);
   if (is_metered_) {
-    const double burst = kBurstTrips * round_trip_;  // A single peer, which is not held back, owes no more either.
+    const double burst = kBurstTrips * round_trip_;  // A single peer is not paced, so its debt is capped too.
     next_release_ =
         std::clamp(next_release_, now - burst, now + burst) + double(bytes) / (kPacingGain * meter_->rate());
   }

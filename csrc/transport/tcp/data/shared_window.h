@@ -15,13 +15,13 @@
 
 namespace pycoll::tcp {
 
-// It reads no clock and no socket, so tests can drive it. Times are in seconds.
+// The window shared by a rank's senders. It reads no clock and no socket, so tests can drive it. Times are in seconds.
 class SharedWindow {
  public:
   class Sender {
    public:
     virtual Backlog backlog() const = 0;
-    // Seconds to its peer and back, without queues; 0 if it does not know.
+    // Returns the round trip to the peer without queueing, or 0 if unknown.
     virtual double round_trip() const { return 0; }
     // Asks admit() for each chunk that it could send now.
     virtual void write() = 0;
@@ -30,20 +30,20 @@ class SharedWindow {
     ~Sender() = default;
   };
 
-  // rate: bytes a second that this rank expects of the link. If it gets more, the window grows.
+  // Sets the expected rate of the link in bytes per second, and its round trip. The window grows if the link is faster.
   void expect(double rate, double round_trip, bool is_lower_bound = false);
-  // From now on, the rate at which the meter has found the link full replaces a lower bound.
+  // Uses the rate at which the meter has found the link full in place of a lower bound.
   void follow(const RateMeter& meter) { meter_ = &meter; }
 
-  // Whether the sender may send so many bytes now. If not, resume() gives it its turn.
+  // Whether the sender may send `bytes` now. If not, resume() gives it its turn.
   bool admit(Sender& sender, size_t bytes, double now);
   bool has_waiting() const { return !waiting_.empty(); }
   // Whether resume() has something to do.
   bool is_active() const { return has_waiting() || timed_ > 0; }
   void resume(double now);
-  // No event tells that bytes have arrived, so resume() is due this often while senders wait.
+  // Returns the interval at which to call resume() while senders wait, since no event reports acknowledgements.
   double poll_seconds() const { return std::clamp(round_trip_ / 8, 0.001, 0.005); }
-  // How long a chunk may take behind the bytes of the other senders, without being lost.
+  // Returns how long a chunk may take behind the bytes of the other senders, without being lost.
   double delay(double now) const;
   // Forgets all senders.
   void clear();
@@ -59,16 +59,16 @@ class SharedWindow {
   bool is_open() const;
   bool has_room(const Sender& sender, double now) const;
 
-  std::vector<Account> accounts_;  // of the senders with bytes in flight
+  std::vector<Account> accounts_;  // one for each sender with bytes in flight
   std::deque<Sender*> waiting_;
   const RateMeter* meter_ = nullptr;
   double expected_ = 0;
-  bool is_metered_ = false;             // The meter's rate replaces that.
+  bool is_metered_ = false;             // The meter's rate replaces `expected_`.
   double round_trip_ = 0, target_ = 0;  // The window is to arrive within `target_`.
   double least_ = 0, window_ = 0, in_flight_ = 0, refreshed_ = 0;
-  double next_release_ = 0;  // of a paced chunk
+  double next_release_ = 0;  // when the next paced chunk may leave
   int trials_ = 0;           // samples until the window limits anything
-  // Since the window became full at `filled_`, `delivered_` of these bytes have arrived. 0 bytes: nothing is timed.
+  // The bytes in flight when the window filled at `filled_`, of which `delivered_` have arrived; 0 if nothing is timed.
   double timed_ = 0, delivered_ = 0, filled_ = 0;
 };
 

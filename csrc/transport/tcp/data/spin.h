@@ -1,4 +1,4 @@
-// How long a wait looks again and again before it sleeps: what is near comes sooner than a sleeper wakes.
+// Decides how long a wait polls before it sleeps, since a near peer answers sooner than a sleeper wakes.
 #pragma once
 #include <sched.h>
 
@@ -12,10 +12,10 @@ namespace pycoll::tcp {
 
 class Spin {
  public:
-  // crowded: ranks share cores, and a rank that waits must sleep. sharers: how many, if they are many.
+  // Creates the policy. If `crowded`, ranks share cores and must sleep to wait; `sharers` is their number, if large.
   explicit Spin(bool crowded, int sharers = 0) : crowded_(crowded), slice_(std::max(kSlice, sharers * kTurn)) {}
 
-  // A wait begins.
+  // Starts a wait.
   void begin() {
     last_ = Deadline::now();
     until_ = last_ + (crowded_ ? 0 : may_yield() ? kLong : kShort);
@@ -23,10 +23,10 @@ class Spin {
     yielded_ = false;
   }
 
-  // After each look; moved: it has found work. False if the wait should sleep until something comes.
+  // Decides after each poll whether to poll again rather than sleep. `moved` means that the poll found work.
   bool again(bool moved) {
     double now = Deadline::now();
-    // Work earns twice its time in looks. So a transfer that keeps the core busy never sleeps, and a slow one does.
+    // Work earns twice its time in polling. So a transfer that keeps the core busy never sleeps, and a slow one does.
     if (moved && !crowded_) until_ = std::max(until_, now + std::min(kLong, 2 * (now - last_)));
     if (now >= until_ && (yielded_ || !may_yield())) return false;
     if (now >= next_yield_ && may_yield()) now = yield(now);
@@ -34,7 +34,7 @@ class Spin {
     return true;
   }
 
-  // The wait has slept.
+  // Records that the wait has slept.
   void woke() {
     const double before = std::exchange(last_, Deadline::now());
     has_slept_long_ = last_ - before > kLong;
@@ -43,16 +43,16 @@ class Spin {
   bool has_slept_long() const { return has_slept_long_; }
 
  private:
-  static constexpr double kLong = 250e-6, kShort = 30e-6;  // seconds of looks: with yields between them, and without
+  static constexpr double kLong = 250e-6, kShort = 30e-6;  // seconds of polling, with and without yields
   static constexpr double kYield = 3e-6;                   // seconds between two yields
-  static constexpr double kSlice = 1e-3;                   // seconds: who keeps the core so long is not waiting
-  static constexpr double kTurn = 250e-6;                  // seconds that each of many waiting ranks may keep it
-  static constexpr double kShun = 30;                      // times what a yield has lost, until the next one
+  static constexpr double kSlice = 1e-3;   // seconds: a process that keeps the core this long is computing
+  static constexpr double kTurn = 250e-6;  // seconds that each of many waiting ranks may keep it
+  static constexpr double kShun = 30;      // the pause after a slow yield, as a multiple of its duration
 
   bool may_yield() const { return last_ >= shunned_until_ && !program_computes(); }
 
-  // Who is to send may need this core. But a process that computes keeps it for a whole slice of time, while a sleeper
-  // gets it back when its message comes.
+  // Yields the core, which the sender may need, and backs off if that was slow. A process that computes keeps the core
+  // for a whole time slice, while a sleeper gets it back when its message arrives.
   double yield(double before) {
     sched_yield();
     const double now = Deadline::now();

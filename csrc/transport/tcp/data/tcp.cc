@@ -14,15 +14,15 @@ namespace pycoll {
 namespace {
 
 constexpr size_t kBulk = 16 << 10;  // bytes of a message that may fill a line
-// For a message of at most so many bytes its connection is asked, which saves the call of epoll; so often between two.
+// A receive of up to this size reads its connection directly, kAsks times between two calls of epoll.
 constexpr size_t kAsked = 32 << 10;
 constexpr int kAsks = 3;  // Among many ranks on few cores it is one, since the sender can hardly run meanwhile.
-constexpr double kShortWay = 300e-6;  // seconds of a round trip in which little is under way
-// Seconds between two looks around. Where many ranks share few cores they look less often, or would do little else.
+constexpr double kShortWay = 300e-6;  // a round trip in seconds below which little data is in flight
+// The seconds between two checks for failures. Many ranks on few cores check less often, or would do little else.
 constexpr double kLookAtPeers = 0.02, kLookPerRank = 0.0005, kRarestLook = 0.5;
-constexpr double kLastNews = 0.005;  // that a peer whose connection broke gets to be known as dead, or as gone on
+constexpr double kLastNews = 0.005;  // seconds to learn that a disconnected peer has died or moved on
 
-// The ranks of the node, if they are many and share its cores; else 0.
+// Returns the number of the node's ranks if they are many and share cores, otherwise 0.
 int sharers(bool crowded, const Peers* node) {
   return crowded && node && node->size() > pattern::kFewRanks ? node->size() : 0;
 }
@@ -56,7 +56,7 @@ TcpTransport::~TcpTransport() {
   link_->drop(peers_.address(rank()).inbox);
 }
 
-// Long segments take fewer calls of the system, and many short ones keep a longer line full.
+// Long segments take fewer system calls, and many short ones keep a long path full.
 Pipeline TcpTransport::pipeline_for(double round_trip) {
   if (round_trip < kShortWay) return {256 << 10, 4};
   return {64 << 10, round_trip >= kHighRoundTrip ? 64u : 16u};
@@ -99,7 +99,7 @@ Transport::Ticket TcpTransport::queue(int peer, TypedBytes bytes, Traffic traffi
     look_at_width(peer, traffic);
   else if (channel.bulk)
     look_at_flows(peer, traffic);
-  // What survivors tell each other outlasts abandon(), so nothing would end its loans.
+  // Membership messages outlast abandon(), so nothing would reclaim their memory.
   if (bytes.size() >= tcp::Connection::kLeastLent && traffic != Traffic::membership) {
     channel.outgoing.lend();
     transfers_[ticket].to = &channel.outgoing;
@@ -152,7 +152,7 @@ std::vector<int> TcpTransport::senders() {
   return peers;
 }
 
-// Moves what can be moved, after at most so many seconds. True if there was something.
+// Handles the ready connections, waiting at most `seconds` for one. Returns true if there was an event.
 bool TcpTransport::poll(double seconds) {
   epoll_event events[32];
   if (window_.has_waiting()) seconds = std::min(seconds, window_.poll_seconds());
@@ -173,7 +173,7 @@ bool TcpTransport::poll(double seconds) {
   return count > 0;
 }
 
-// On the connection of that name.
+// Handles the epoll events of one connection.
 void TcpTransport::move(uint64_t number, uint32_t events) {
   const tcp::Name name = tcp::Name::of(number);
   Channel& channel = *channels_[name.channel];
@@ -237,7 +237,7 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, true);
     run_progress_hook();
     release_headers();
-    const bool is_ready = sleeps && ready();  // the hook may have brought it about
+    const bool is_ready = sleeps && ready();  // The hook may have made it ready.
     const bool moved = !is_ready && poll(!sleeps ? 0 : shares_ ? kAgain : look_);
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, false);
     if (is_ready) return;
@@ -247,7 +247,7 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     if (sleeps && shares_ && now - repeated_ >= kAgain) {
       repeated_ = now;
       for (const auto& channel : channels_)
-        if (channel) channel->outgoing.write();  // what takes long, over another connection
+        if (channel) channel->outgoing.write();  // This resends late chunks over another connection.
     }
     if (news_ || now - looked >= look_) {
       looked = now;
@@ -270,7 +270,7 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   has_lost_ = peers_.has_lost();
   PYCOLL_CHECK_AS(TransportError, !link_->starved() || ready(),
                   "tcp: cannot open or accept connections: too many files are open");
-  // Of who has left or ended, all that it sent counts first.
+  // All that a departed or dead peer has sent is read before it is reported.
   const auto ready_at_last = [&] {
     if (ready()) return true;
     poll(0);
@@ -293,7 +293,8 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   if (peers_.is_overdue(deadline) && !ready()) peers_.expire({peer});
 }
 
-// Of a peer that has left or ended. Its connections were here before it wrote to them, and end behind all that it sent.
+// Whether data may still come from a peer that has left or ended. Its connections were accepted before it wrote to
+// them, and end only after all its data.
 RemotePeers::Coming TcpTransport::coming(int peer) {
   take_visits();
   const bool open = channel(peer, Traffic::collective).incoming.open() || channel(peer, Traffic::p2p).incoming.open();

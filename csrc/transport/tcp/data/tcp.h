@@ -14,14 +14,14 @@
 
 namespace pycoll {
 
-// Connections are made when they are first needed, by who sends: one a peer and traffic class, or several if it is far
-// or if each is held to a rate.
-// Bytes move while a thread of the communicator's waits or looks; the system's buffers hold what comes meanwhile.
+// The TCP transport of one group. The sender opens connections on first use: one per peer and traffic class, or several
+// if the peer is far or flows are rate-limited. Data move while a thread of the communicator waits or polls; the kernel
+// buffers what arrives meanwhile.
 class TcpTransport final : public Transport, private Wakeup {
  public:
-  // Member i, in rank order, has addresses[i] of the link. `node`: what the ranks of this node know of each other, or
-  // null. crowded: ranks share cores, and a rank that waits must sleep. round_trip: the longest that a rank of the
-  // group has measured.
+  // Creates the transport of a group whose member i has addresses[i] on the link. `node` is the shared state of this
+  // node's ranks, or null. If `crowded`, ranks share cores and must sleep to wait. `round_trip` is the longest that any
+  // member has measured.
   TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<Member> members, std::vector<LinkAddress> addresses,
                std::shared_ptr<Peers> node, bool crowded, double round_trip = 0);
   ~TcpTransport() override;
@@ -52,9 +52,9 @@ class TcpTransport final : public Transport, private Wakeup {
   Wakeup* wakeup() override { return this; }
 
  private:
-  static constexpr double kAgain = 0.005;  // seconds between two looks at what goes to far peers
+  static constexpr double kAgain = 0.005;  // seconds between two checks of the sends to far peers
 
-  // What travels between this rank and a peer in one traffic class.
+  // The traffic of one class between this rank and a peer.
   struct Channel {
     Channel() = default;
     Channel(Channel&&) = default;  // and no copies
@@ -63,7 +63,7 @@ class TcpTransport final : public Transport, private Wakeup {
     tcp::Outgoing outgoing;
     tcp::Width width;   // to a far peer
     tcp::Flows flows;   // to a near one
-    double looked = 0;  // when, at what its connections have done
+    double looked = 0;  // when its connections were last sampled
     bool bulk = false;  // the last message sent was long
     // A connection of the peer's that `outgoing` is to move to, and its place in `incoming`.
     tcp::SharedConnection offered;
@@ -72,8 +72,8 @@ class TcpTransport final : public Transport, private Wakeup {
   struct Transfer {
     bool done;
     int peer;
-    tcp::Incoming* from;          // of a short message that is received; else null
-    tcp::Outgoing* to = nullptr;  // of a message whose memory is lent; else null
+    tcp::Incoming* from;          // set only for a short receive
+    tcp::Outgoing* to = nullptr;  // set only for a send whose memory is lent
     ConstBytes lent{};
   };
 
@@ -117,20 +117,20 @@ class TcpTransport final : public Transport, private Wakeup {
   Wakeup* node_ = nullptr;  // peers_ keeps it alive.
   int node_pipe_ = -1;
   tcp::Spin spin_;
-  const int asks_;     // of a short message's connection, between two calls of epoll
-  const int sharers_;  // The link is that of so many ranks.
+  const int asks_;     // direct reads for a short message between two calls of epoll
+  const int sharers_;  // the number of ranks that share the host's link
   const double round_trip_;
-  const double look_;      // seconds between two looks around
-  double repeated_ = 0;    // when late chunks were last looked for
-  bool shares_ = false;    // messages to some peer go over several connections
-  bool has_lost_ = false;  // a rank has been lost that nobody waited for when it was news: the next wait may be for it
-  tcp::SharedWindow window_;                        // of the collectives between far hosts
+  const double look_;                               // seconds between two checks for failures
+  double repeated_ = 0;                             // when late chunks were last looked for
+  bool shares_ = false;                             // messages to some peer go over several connections
+  bool has_lost_ = false;                           // A rank was lost while nobody waited for it; the next wait may.
+  tcp::SharedWindow window_;                        // for the collectives between far hosts
   std::vector<std::unique_ptr<Channel>> channels_;  // null until it is used
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
-  std::vector<tcp::Outgoing*> held_;  // with a header that waits for what follows it
-  bool waiting_ = false;              // in wait_until(), which looks at the connections for all who test
-  bool news_ = false;                 // the link has some that nobody has looked at
+  std::vector<tcp::Outgoing*> held_;  // those with a header that waits for its payload
+  bool waiting_ = false;              // inside wait_until(), which polls for all callers of test()
+  bool news_ = false;                 // The link has a notification that has not been checked.
 };
 
 }  // namespace pycoll

@@ -10,16 +10,16 @@ namespace {
 using tcp::Name;
 using Use = tcp::Description::Use;
 
-constexpr double kLookAtFlows = 0.002;  // seconds between two looks at what goes to near peers
+constexpr double kLookAtFlows = 0.002;  // seconds between two samples of the connections to near peers
 // A peer whose round trip is below this share of the longest one does not show the rate of the long link.
 constexpr double kFarShare = 1.0 / 3;
 constexpr uint32_t kReadable = EPOLLIN | EPOLLRDHUP;
 
 }  // namespace
 
-// Over a short way one connection fills a line. The steps of collectives use the lower rank's both ways, so that
-// acknowledgements travel with data. The users' messages do not: who ends with one unread would reset the connection,
-// and lose what it has sent itself.
+// On a short path one connection fills the link. Collectives use the lower rank's in both directions, so that
+// acknowledgements travel with data. Point-to-point messages do not: a rank that exits with one unread would reset the
+// connection, and lose what it has sent itself.
 void TcpTransport::connect(int peer, Traffic traffic) {
   const bool near = round_trip_ < kHighRoundTrip;
   const size_t routes = link_->rails(peers_.address(peer).rank);

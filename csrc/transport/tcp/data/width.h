@@ -1,10 +1,9 @@
-// How many connections share what goes to a far peer, or to one that is reached by several interfaces.
+// Chooses the number of connections to a far peer, or to one that is reached by several interfaces.
 //
-// Most systems take a lost packet for a full line: the connection halves its speed, and over a long way it takes long
-// to get it back. At a loss of p it sends sqrt(3/2p) packets a round trip (Mathis and others 1997, "The macroscopic
-// behavior of the TCP congestion avoidance algorithm"), however fast the line is. So there are more of them, until
-// together they fill it, which shows in a longer round trip: packets queue before it. Where the queue is too short for
-// that, it shows in many losses.
+// Most congestion controls take a lost packet for a full link: the connection halves its speed, and recovers slowly
+// over a long path. At a loss rate p it sends sqrt(3/2p) packets a round trip (Mathis and others 1997, "The macroscopic
+// behavior of the TCP congestion avoidance algorithm"), however fast the link is. So connections are added until they
+// fill it, which shows as a longer round trip or, where the queue is short, as many losses.
 #pragma once
 #include <algorithm>
 #include <cstddef>
@@ -18,13 +17,13 @@ class Width {
   static constexpr size_t kMost = 64;
 
   Width() = default;
-  // steady: the connections' speed does not follow losses, and a few will do. routes: that they share.
-  // hosts: the other ones, whose connections pass this host's line too.
+  // Chooses the initial number for a far peer. If `steady`, losses do not slow connections down, and a few will do.
+  // They share `routes` routes, and this host's link also carries the connections to `hosts` other hosts.
   explicit Width(bool steady, size_t routes = 1, size_t hosts = 1)
       : streams_(std::min(kMost, (steady ? kFew : std::max(kFew, kFirstOnLine / hosts)) * routes)),
         most_(steady ? streams_ : kMost),
         steady_(steady) {}
-  // Near peers: one a route.
+  // Returns the width for a near peer: one connection per route.
   static Width near(size_t routes) {
     Width width;
     width.streams_ = width.most_ = std::min(kMost, routes);
@@ -33,11 +32,11 @@ class Width {
 
   size_t streams() const { return streams_; }
   bool is_steady() const { return steady_; }
-  // Bytes a second that they sent together, when last measured; 0 before that.
+  // Returns the last measured rate of all connections in bytes per second, or 0.
   double goodput() const { return goodput_; }
 
-  // Asked now and then while there is something to send. all: what the streams have done, and their mean round trip;
-  // shortest: that of an idle line. True if it has measured again, and perhaps doubled the streams.
+  // Takes a sample; call it periodically while sending. `all` sums up the streams, and `shortest` is the idle round
+  // trip. Returns true if a measurement has ended, which may have doubled the streams.
   bool look(const Progress& all, double shortest) {
     round_trips_ += all.round_trip;
     ++looks_;
@@ -57,9 +56,9 @@ class Width {
  private:
   static constexpr size_t kFew = 2, kFirstOnLine = 8;       // connections to a peer, and to all hosts together
   static constexpr double kLeast = 0.25, kRoundTrips = 10;  // seconds, or round trips, between two decisions
-  static constexpr double kQueued = 1.25;                   // times the shortest round trip: the line is full
-  // So it is if this share of the packets is lost. A connection then has seven in flight, and further ones would leave
-  // each too few to notice a loss before its timeout.
+  static constexpr double kQueued = 1.25;  // A round trip this many times the shortest means a full link.
+  // The link also counts as full if this share of the packets is lost. A connection then has seven in flight, and
+  // further ones would leave each too few to notice a loss before its timeout.
   static constexpr double kOverflowing = 0.03, kPacket = 1448;
 
   size_t streams_ = 1, most_ = 1;

@@ -8,7 +8,7 @@ namespace {
 constexpr int kPortAttempts = 32;
 constexpr size_t kMostRefusals = 64;  // that wait to be taken
 
-// The port that is free at the first address may be taken at another.
+// Listens on one port at all addresses. It retries, since the port that is free at the first may be taken at another.
 std::vector<Socket> listen_at_one_port(const std::vector<std::string>& hosts, int rank) {
   PYCOLL_CHECK(!hosts.empty(), "tcp: rank ", rank, " got no address to listen at, wanted at least one");
   for (int attempt = 0; attempt < kPortAttempts; ++attempt) {
@@ -95,7 +95,7 @@ void Acceptor::admit_or_refuse(Visitor visitor) {
   if (!proven || !link_.connections.admit(visitor.hello, std::move(visitor.socket))) count_refusal();
 }
 
-// One that merely left is not noted: ranks give calls up when both ends have dialled.
+// A caller that merely hung up is not recorded, since ranks cancel dials when both ends have dialled.
 void Acceptor::note_refusal(const Visitor& visitor) {
   const Tls& tls = *visitor.socket.tls();
   const Tls::Failure why =

@@ -15,7 +15,7 @@ class Acceptor {
  public:
   class Owner : public Connections::Owner {
    public:
-    // The rank has authenticated, and its socket goes to the connections next.
+    // Reports that the rank has authenticated, before its socket is passed to Connections.
     virtual void contact_caller(int rank) = 0;
 
    protected:
@@ -37,23 +37,23 @@ class Acceptor {
   // Listens on one port at each address in `hosts`, where "" stands for all addresses of the machine.
   Acceptor(const std::vector<std::string>& hosts, int rank, Parts link);
 
-  // Any thread may call these.
+  // Returns the listening port. This and the next four methods are thread-safe.
   uint16_t port() const { return port_; }
   // Takes over a socket that a shared port has accepted.
   void adopt(int fd);
   // Returns the refusals since the last call, or the first few of them.
   std::vector<Refusal> take_refusals();
-  // The number of sockets and datagrams that brought no valid proof, or none in time.
+  // Returns the number of sockets and datagrams that brought no valid proof, or none in time.
   uint64_t refused() const { return refused_; }
   void count_refusal() { ++refused_; }
 
-  // The link's thread calls these. The first three need the mutex held.
+  // Handles an epoll event. Only the link's thread calls these four, the first three with the mutex held.
   void handle(uint64_t epoll_name);
   void expire_visitors();
   bool has_visitors() const { return !visitors_.empty(); }
   bool take_accept_failure() { return std::exchange(accept_failed_, false); }
 
-  // Duplicates of the listening sockets, which keep the port open after the link has ended.
+  // Returns duplicates of the listening sockets, which keep the port open after the link has ended.
   std::vector<Socket> share_listeners() const;
   void close_listeners() { listeners_.clear(); }
 

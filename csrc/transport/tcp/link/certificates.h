@@ -17,22 +17,22 @@ class RankCertificates {
  public:
   explicit RankCertificates(TcpLink& link) : link_(link) {}
 
-  // The latest certificate of each rank. It is "" for this rank, and for those that are gone.
+  // Returns the latest certificate of each rank. It is "" for this rank, and for those that are gone.
   std::vector<std::string> all();
-  // A number that changes whenever all() has a new certificate.
+  // Returns a number that changes whenever all() has a new certificate.
   uint64_t changes();
   // Takes the certificates that ranks have announced. From the first call on, a rank without one is refused.
   void pin(const std::map<int, PeerCertificate>& announced);
   // Presents this rank's current certificate to the connected ranks.
   void renew();
-  // The rank counts as dead from now on. Its connections are cut, and it gets no new one.
+  // Treats the rank as dead from now on. Its connections are cut, and it gets no new one.
   void expel(int rank);
 
-  // Messages about certificates travel over the control connections. They must not be empty.
+  // Sends a non-empty message about certificates over the control connection.
   void send_message(int rank, const std::string& message);
-  // Returns those that have arrived, with their senders. It waits so many seconds for the first.
+  // Returns the messages that have arrived, with their senders. It waits up to `seconds` for the first.
   std::vector<std::pair<int, std::string>> take_messages(double seconds);
-  // The link's thread passes each part of a message here, with the mutex held.
+  // Takes the next part of a message. The link's thread calls it with the mutex held.
   void receive(int rank, const Word& word);
 
  private:

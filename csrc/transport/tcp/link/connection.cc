@@ -217,7 +217,7 @@ void Connection::reset_if_suspended() {
   if (suspended_) sever();
 }
 
-// A user who has found it not ready before is woken, and writes again.
+// A user that has found the connection not ready is woken, and writes again.
 void Connection::park(std::function<void()> wanted) {
   const std::lock_guard lock(mutex_);
   parked_ = true;
@@ -243,7 +243,7 @@ bool Connection::is_wanted() const {
   return !wanted_ || sent_.end() > std::max(acknowledged_, excused_);
 }
 
-// The padding fills a packet, so a way that loses large ones shows before any data are trusted to it.
+// The padding fills a packet, so a path that drops large packets shows before it carries any data.
 void Connection::attach(Socket socket) {
   const std::lock_guard lock(mutex_);
   sever();
@@ -350,7 +350,7 @@ void Connection::note_break(int error) {
   break_ = closed ? Break::closed : reset ? Break::reset : Break::other;
 }
 
-// True once all of it is there. It reads no further, since the stream's bytes follow.
+// Reads the preamble and nothing beyond it. Returns true once it is complete.
 bool Connection::read_preamble() {
   std::array<std::byte, 2048> padding;
   try {
@@ -416,7 +416,7 @@ void Connection::drain() {
   if (received_ > before) wake();
 }
 
-// What the socket has acknowledged is taken first. It is reset, since a close would look like this process's end.
+// Drains the socket and then resets it, since an orderly close would look like this process's end.
 void Connection::sever() {
   if (!socket_) return;
   if (state_ != State::greeting || read_preamble()) {

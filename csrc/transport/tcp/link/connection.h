@@ -18,13 +18,13 @@
 
 namespace pycoll::tcp {
 
-// What each end sends first on a socket. See docs/wire.md.
+// The first bytes that each end sends on a socket. See docs/internals/wire.md.
 struct Preamble {
   uint64_t received;  // bytes of the stream, over all earlier sockets
   uint64_t padding;   // bytes that follow and mean nothing
 };
 
-// What the samples of all connections with one peer have shown. The times are as Deadline::now().
+// The combined samples of all connections with one peer. The times are as Deadline::now().
 struct PeerSamples {
   double moved = 0;          // when data last arrived, at either end
   double delayed_until = 0;  // An answer to what is sent now may take until then.
@@ -48,29 +48,29 @@ class Connection {
   // Copying fewer bytes than these costs less than asking the system what has arrived.
   static constexpr size_t kLeastLent = 16 << 10;
 
-  // slack: bytes to keep although they are acknowledged, where a proxy may have done that.
+  // Creates a stream that keeps `slack` bytes beyond their acknowledgement, which may have come from a proxy.
   explicit Connection(size_t slack = 0) : slack_(slack) {}
 
   // ---- For its user.
 
-  // As Socket's. They raise Broken only once the stream has ended; read() gives 0 behind an orderly end.
+  // Writes or reads like Socket. They raise Broken only once the stream has ended; read() returns 0 at an orderly end.
   std::optional<size_t> write(std::span<const iovec> from, Memory memory = Memory::transient);
   std::optional<size_t> read(std::span<const iovec> to);
-  // After a short read: the peer has begun to send so many more bytes, and fewer are of no use. The socket then does
-  // not wake its user for every packet. False if it still does, since so few are not worth a system call.
+  // Defers the wakeup after a short read until `due` more bytes, which the peer has begun to send, have arrived.
+  // Returns false if they are too few to be worth a system call, so that every packet still wakes the user.
   bool defer_wakeup(size_t due);
   void wake_for_any_byte();
   // Takes back that memory, or all that was lent. What has not arrived of it by now is copied.
   void reclaim(ConstBytes memory);
   void reclaim_all();
-  // From now on the events of its sockets come to that epoll under this name, and so does the news that it is ready
-  // again or has ended. Raises TransportError.
+  // Routes the events of its sockets, and notice that it is ready again or has ended, to that epoll under `name`.
+  // Raises TransportError.
   void watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name);
-  // Bytes written that have not arrived, as far as this side knows.
+  // Returns the bytes that were written and are not yet acknowledged.
   size_t unanswered();
-  // Bytes that were written or read so far.
+  // Returns the bytes written and read so far.
   uint64_t carried();
-  // As Socket's, for this socket and all later ones.
+  // These apply Socket's settings of the same names to the current socket and all later ones.
   void make_far();
   void limit_unsent(size_t bytes);
   // Calls a method of the socket, which answers with zeros while there is none.
@@ -79,50 +79,50 @@ class Connection {
     const std::lock_guard lock(mutex_);
     return (socket_.*method)();
   }
-  // What was written need not arrive any more.
+  // Gives up the delivery of what was written.
   void discard();
-  // Nothing more is written or read. If memory is still lent, a socket that breaks from now on fails the stream.
+  // Ends the user's writes and reads. If memory is still lent, a socket that breaks from now on fails the stream.
   void release();
 
   // ---- For the link's thread.
 
   State state() const;
   Break last_break() const;
-  // Called before the other end is asked for a new socket. It may then drop the old one at any moment, with bytes that
-  // its system has just acknowledged, so from now on nothing more is written or forgotten.
+  // Suspends the stream before the other end is asked for a new socket. That end may then drop the old one at any
+  // moment, with bytes that its system has just acknowledged, so from now on nothing more is written or forgotten.
   void suspend();
-  // The call has come to nothing. The other end may not know of it, and learns by a reset that it has to dial.
+  // Resets a suspended socket after a failed dial, which tells the other end that it has to dial.
   void reset_if_suspended();
-  // Its socket is about to end on purpose, which is no break, and it needs no other until is_wanted(). The first
-  // write() that finds none calls `wanted`.
+  // Prepares for closing the socket on purpose; no new one is needed until is_wanted(). The first write() without a
+  // socket calls `wanted`.
   void park(std::function<void()> wanted);
   // Asks the other end to drop the socket. It can tell by the socket itself that this end is suspended.
   void give_up_socket();
-  // What has been written so far need not arrive before there is more.
+  // Marks what has been written so far as not worth a new socket until more is written.
   void excuse_unanswered();
-  // Of one that is parked: whether it has no socket, and something to send.
+  // Whether a parked connection has no socket, and something to send.
   bool is_wanted() const;
-  // Both ends have agreed to go on over this socket.
+  // Continues the stream over a socket on which both ends have agreed.
   void attach(Socket socket);
-  // Does what can be done without waiting. ending: the socket may have broken. Returns the events to call it at.
+  // Advances without blocking. Returns the epoll events to wait for. `ending` means that the socket may have broken.
   uint32_t advance(bool ending);
-  // look() adds to them from now on.
+  // Makes look() add its samples to `samples`.
   void report_to(PeerSamples& samples);
-  // Forgets what has arrived, and tells its user's group of it. Returns how the rest is doing.
+  // The retransmission state that look() returns, after it has dropped acknowledged bytes and reported the progress.
   struct Sample {
     int retransmits, probes;
     bool has_progressed;
   };
   Sample look(double now);
-  // The other end reads no more, and has written so much. All of that is taken from the socket, whether the user reads
-  // or not, and then the stream ends.
+  // Ends the stream after `total` bytes, as the other end has closed it. All are taken from the socket, whether or not
+  // the user reads.
   void finish(uint64_t total);
-  // No other socket will come: the stream ends with this one, or when that has brought nothing for some seconds.
+  // Declares that no other socket will come. The stream ends with this one, or after some seconds without data.
   void orphan();
-  // It ends now, and has lost bytes.
+  // Ends the stream at once, with data lost.
   void fail();
   bool has_failed() const;
-  // Once the user has released it: how many bytes the other end has to get.
+  // Returns how many bytes the other end has to receive, once the user has released the connection.
   std::optional<uint64_t> total() const;
 
  private:
@@ -152,19 +152,19 @@ class Connection {
   Break break_ = Break::none, last_break_ = Break::none;
   bool suspended_ = false, orphaned_ = false, failed_ = false, released_ = false, discards_ = false;
   bool parked_ = false;
-  std::function<void()> wanted_;  // of one that is parked, until it was called
+  std::function<void()> wanted_;  // the callback of park(), until it was called
   uint64_t excused_ = 0;          // What was written before this offset is not worth a new socket.
   SentBytes sent_;
   ReplayBuffer drained_;  // what was taken from a socket before the user asked for it
-  // Offsets in the stream: given to this socket, known to have arrived, at the last question to the system, and at the
-  // last look().
+  // Offsets in the stream: written to this socket, acknowledged, at the last kernel query, and at the last look().
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;
   uint64_t received_ = 0, received_at_look_ = 0, acknowledged_at_look_ = 0;
-  double moved_ = 0;  // when a look last found that it was not orphaned, or had received more
+  double moved_ = 0;  // when look() last found it not orphaned, or with new data
   PeerSamples* samples_ = nullptr;
   uint64_t resumed_at_ = 0;                    // received_ + acknowledged_ when the present socket began to carry them
   uint64_t arrived_in_ = 0, arrived_out_ = 0;  // They change when something arrives, here or there.
-  double unanswered_since_ = liveness::kNever, queued_until_ = 0;  // of the kernel's retransmissions and probes
+  // These track the kernel's retransmissions and probes.
+  double unanswered_since_ = liveness::kNever, queued_until_ = 0;
   std::optional<uint64_t> incoming_total_;
   Preamble preamble_{};
   size_t preamble_read_ = 0;  // bytes, with the padding

@@ -140,7 +140,7 @@ double Connections::advance(double now, bool has_visitors) {
     due.swap(releases_->keys);
   }
   if (now >= next_look_) {
-    // On the heartbeats' grid, one wakeup serves both.
+    // Samples are aligned with the heartbeats, so that one wakeup serves both.
     const double interval = liveness::timers::kSample * std::max(1, local_ranks_ / liveness::timers::kSamplingRanks);
     next_look_ = (std::floor(now / interval) + 1) * interval;
     for (auto& [key, entry] : entries_) {
@@ -163,8 +163,8 @@ double Connections::advance(double now, bool has_visitors) {
   return next;
 }
 
-// Each end says once that it has closed a connection. The end that hears it first takes all that was sent before it
-// says so too, so the other knows then that nothing has to be kept.
+// Each end sends `close` once. The end that receives it first reads all data before it sends its own, so the other then
+// knows that nothing has to be kept for replay.
 void Connections::tend(Key key, bool ending) {
   const auto found = entries_.find(key);
   if (found == entries_.end()) return;

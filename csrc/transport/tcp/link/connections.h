@@ -1,5 +1,5 @@
-// All connections of a link. It tells liveness::Reconnect what their sockets do, and dials when that says so. The
-// link's mutex guards it. See docs/wire.md.
+// All connections of a link. It reports their sockets' events to liveness::Reconnect, and dials when told to. The
+// link's mutex guards it. See docs/internals/wire.md.
 #pragma once
 #include <map>
 #include <memory>
@@ -19,95 +19,94 @@ class Connections {
  public:
   using Dialer = liveness::Reconnect::Dialer;
 
-  // What the link does for them.
+  // The callbacks that the link provides.
   struct Owner {
     virtual void send(int rank, const Word& word) = 0;
-    // The rank has opened a connection for data. Dropping it closes it.
+    // Hands over a data connection that the rank has opened. Dropping it closes it.
     virtual void welcome(int rank, const Description& description, SharedConnection connection) = 0;
-    // The connection for notes has done something.
+    // Reports activity on the rank's control connection.
     virtual void attend(int rank) = 0;
     virtual void note(const liveness::Detector::SocketChanged& event) = 0;
     virtual void note(const liveness::Detector::DialFailed& event) = 0;
-    // The rank has made this one its neighbour.
+    // Reports that the rank has made this one its neighbour.
     virtual void monitor(int rank) = 0;
-    // Calls for notes have not got through so far, and the rank may not know of them.
+    // Asks the rank, by relay, to dial this one, whose own dials have not got through.
     virtual void invite(int rank) = 0;
     // Whether the rank has all notes that were sent to it.
     virtual bool is_flushed(int rank) const = 0;
-    // Whether this process has no descriptor left for a connection that it needs.
+    // Reports whether this process has no descriptor left for a connection that it needs.
     virtual void set_starved(bool starved) = 0;
 
    protected:
     ~Owner() = default;
   };
 
-  // The epoll's events for them have names with this bit.
+  // The bit that marks the epoll keys of connections.
   static constexpr uint64_t kName = 1ull << 63;
 
   Connections(Owner& owner, Authenticator& authenticator, Epoll& epoll);
 
-  // Wakes the link's thread, which is to call advance() then.
+  // Returns the signal that wakes the link's thread to call advance().
   Signal& signal() { return releases_->signal; }
   void count_local_rank() { ++local_ranks_; }
   double handshake_factor() const {
     return authenticator_.tls() ? liveness::timers::handshake_factor(authenticator_.size()) : 1;
   }
-  // Null for a plaintext link.
+  // Returns the thread for TLS handshakes, or null for a plaintext link.
   Handshakes* handshakes() { return handshakes_ ? &*handshakes_ : nullptr; }
-  // The link's thread says until when it sleeps, so that other threads wake it only for an earlier deadline.
+  // Records until when the link's thread sleeps, so that other threads wake it only for an earlier deadline.
   void sleep_until(double time) { wakes_at_ = time; }
   void wake_by(double time) {
     if (time < std::exchange(wakes_at_, std::min(wakes_at_, time))) signal().notify();
   }
-  // The connection for notes with a rank that has none yet. All else that names a rank wants this done before.
+  // Creates the control connection with a rank that has none yet. It must precede every other call about that rank.
   SharedConnection contact(int rank, Dialer first);
-  // A neighbour's connections are never parked.
+  // Marks the rank as a neighbour, whose connections are never parked.
   void make_neighbour(int rank);
   void add_sentinel(int rank);
   bool awaits_sentinel(int rank) const;
   void set_suspected(int rank, bool suspected);
   Routes& routes(int rank) { return peers_[rank].routes; }
-  // Seconds that a packet takes to the rank and back, as last measured.
+  // Returns the last measured round trip to the rank, in seconds.
   double round_trip(int rank);
-  // Whether the connection for notes has shown no proxy.
+  // Whether the control connection has shown no sign of a proxy.
   bool is_direct(int rank) const { return entries_.at({rank}).is_direct; }
-  // Nothing is dialled without a place. Places are in rank order, and those that are known already stay.
+  // Sets the ranks' addresses, in rank order, without which nothing is dialled. Those already known are kept.
   void connect(std::vector<Place> places, const std::vector<std::string>& interfaces);
-  // A new connection for data, which is ready once the rank has taken it.
+  // Opens a data connection, which is ready once the rank has accepted it.
   SharedConnection open(int rank, const Description& description);
 
-  // A socket has come with a hello that is proven. False if it is not taken.
+  // Admits a socket whose hello is authenticated. Returns false if it is refused.
   bool admit(const Hello& hello, Socket socket);
-  // A word about a connection has come.
+  // Handles a control message about a connection.
   void hear(int rank, const Word& word);
   void handle(uint64_t name, uint32_t events);
-  // Does what is due. Returns when to call it again at the latest.
-  // has_visitors: callers are waiting to be admitted.
+  // Runs what is due, and returns the time of the next call. `has_visitors` means that callers wait to be admitted.
   double advance(double now, bool has_visitors);
-  // Nothing is dialled or admitted for the rank any more. Its data still come, to the end of their sockets.
+  // Stops dialling and admitting the rank. Its data are still read until their sockets end.
   void orphan(int rank);
   // Ends all connections with the rank at once.
   void drop(int rank);
-  // The connections for notes get new sockets.
+  // Replaces the sockets of the control connections.
   void renew();
 
-  // Gives up the sockets of some ranks with which nothing is under way. They get new ones when there is.
+  // Closes the sockets of some idle ranks, which get new ones when there is something to send.
   void park_some();
   void unpark(int rank);
-  // When the rank's connections were parked; 0 if they are not.
+  // Returns when the rank's connections were parked, or 0 if they are not.
   double parked_at(int rank) const { return peers_.at(rank).parked_at; }
 
-  // As Dial's, of this rank's dial of the control connection.
+  // Whether this rank's dial of the control connection is in a slow handshake.
   bool is_handshake_slow(int rank) const;
   // Whether a connection for data with the rank has a socket.
   bool has_data_socket(int rank) const;
-  // Whether all has arrived that was written to connections with the rank that are released.
+  // Whether all data written to the released connections with the rank have arrived.
   bool has_delivered(int rank);
-  // Bytes that the connections for data that are still there have carried, both ways.
+  // Returns the bytes that the existing data connections have carried, both ways.
   uint64_t carried();
-  // What keeps bytes from reaching the rank, as far as it shows here; "" if nothing does.
+  // Describes what keeps data from reaching the rank, or returns "" if nothing is known to.
   std::string trouble(int rank);
-  // The first Routes::detour() of any rank.
+  // Returns the first Routes::detour() of any rank.
   const std::string& detour() const { return detour_; }
 
  private:
@@ -116,11 +115,11 @@ class Connections {
   struct Entry {
     std::shared_ptr<Connection> connection;
     Description description{};
-    bool closed = false, heard_closed = false;  // by a word from here, and from there
+    bool closed = false, heard_closed = false;  // whether this end, and the other, has sent `close`
     bool is_direct = true;                      // None of its sockets has shown a proxy.
-    liveness::SocketStatus status{};            // as the owner has last been told
-    uint64_t serial = 0;                        // of the last hello that it has taken
-    uint32_t events = 0;                        // that the epoll has for its socket
+    liveness::SocketStatus status{};            // as last reported to the owner
+    uint64_t serial = 0;                        // the serial number of the last accepted hello
+    uint32_t events = 0;                        // the epoll events registered for its socket
   };
   struct Peer {
     Routes routes;
@@ -130,13 +129,14 @@ class Connections {
     bool orphaned = false;
     double parked_at = 0;
   };
-  // Users release connections on any thread, with any lock held, and perhaps after the link has ended.
+  // A queue of connections that need attention. Users release them on any thread, with any lock held, and perhaps after
+  // the link has ended.
   struct Releases {
     std::mutex mutex;
     std::vector<Key> keys;
     Signal signal;
 
-    // The link's thread is to tend the connection.
+    // Asks the link's thread to tend the connection.
     void add(Key key) {
       const std::lock_guard lock(mutex);
       keys.push_back(key);
@@ -188,7 +188,7 @@ class Connections {
   int local_ranks_ = 0;
   size_t slack_ = 0;
   double next_look_ = 0, next_parking_ = 0, wakes_at_ = 0;
-  bool is_short_ = false;  // of descriptors
+  bool is_short_ = false;  // Descriptors are running out.
 };
 
 }  // namespace pycoll::tcp

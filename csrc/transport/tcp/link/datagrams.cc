@@ -15,7 +15,7 @@ std::optional<Hello> Datagrams::next(size_t socket) {
   return hello;
 }
 
-// One that is not sent is like one that is lost.
+// A datagram that cannot be sent counts as lost.
 void Datagrams::send(const Address& to, const Hello& hello) {
   Sender& sender = sending_.try_emplace(hello.to, Sender{to}).first->second;
   if (!sender.socket || sender.to != to) sender = {to, Socket::datagrams_to(to)};

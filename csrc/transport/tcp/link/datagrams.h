@@ -1,5 +1,5 @@
-// Signs of life as datagrams. In a connection a lost packet holds up all that follow it, on a busy line for seconds;
-// here nothing waits for another. Where datagrams do not get through, the signs in the connections have to do.
+// Heartbeats over UDP. Over TCP a lost packet delays all later ones, for seconds on a busy link. Where datagrams do not
+// get through, the heartbeats on the TCP connections have to do.
 #pragma once
 #include <map>
 #include <optional>
@@ -13,14 +13,14 @@ namespace pycoll::tcp {
 
 class Datagrams {
  public:
-  // Hears what comes to the port at each of these addresses ("": at any), unless somebody else does.
+  // Binds the port at each of these addresses ("" for all), unless another program has it.
   Datagrams(const std::vector<std::string>& hosts, uint16_t port);
 
-  // Each is readable when something has come.
+  // Returns the receiving sockets, to be watched for input.
   const std::vector<Socket>& sockets() const { return hearing_; }
-  // What has come next to one of them. A datagram of another length than a hello's has no magic.
+  // Receives the next datagram from one socket. One of the wrong length comes back with an invalid magic number.
   std::optional<Hello> next(size_t socket);
-  // to: the address of rank hello.to.
+  // Sends a heartbeat to `to`, the address of rank hello.to.
   void send(const Address& to, const Hello& hello);
   // Frees the descriptor that sending to the rank takes.
   void forget(int rank) { sending_.erase(rank); }

@@ -63,7 +63,7 @@ void Dial::greet(const Hello& hello) {
   send(&hello_, sizeof hello_);
 }
 
-// Behind the prefix, if that has not left yet. False if it has failed.
+// Sends the bytes, after the prefix if that is still unsent. Returns false if the dial has failed.
 bool Dial::send(const void* data, size_t bytes) {
   const std::string prefix = std::exchange(prefix_, {});
   const iovec from[] = {{const_cast<char*>(prefix.data()), prefix.size()}, {const_cast<void*>(data), bytes}};

@@ -14,7 +14,7 @@ namespace pycoll::tcp {
 
 struct Route {
   Address to;
-  std::string interface{};  // "": that of the system's choice
+  std::string interface{};  // "" lets the system choose
 };
 
 class Dial {
@@ -22,25 +22,26 @@ class Dial {
   enum class Step { connecting, securing, connected, greeted, answered, failed };
   using Why = liveness::DialError;
 
-  // seconds: for the connection to be made, and twice that for TLS and for the answer. Nothing here waits.
-  // prefix: bytes that go first, in clear.
+  // Starts a nonblocking dial, which gets `seconds` to connect, and twice that for TLS and for the answer. `prefix` is
+  // sent first, in plaintext.
   Dial(Route route, double seconds, int rank, std::string prefix);
 
   const Route& route() const { return route_; }
   Socket& socket() { return socket_; }
   Step step() const { return step_; }
-  // When it fails unless it gets further, and when its hello was sent.
+  // Returns when the current step times out; greeted() returns when the hello was sent.
   double until() const { return until_; }
   double greeted() const { return until_ - 2 * seconds_; }
-  // Whether it has got through, and TLS and the hello take longer than the network explains.
+  // Whether TCP has connected, but TLS and the hello take longer than the network explains.
   bool is_handshake_slow() const { return Deadline::now() > slow_from_; }
   Why why() const { return why_; }
-  // Once it is answered: whether the peer has seen this socket's own port, and not that of a proxy.
+  // Whether the peer, by its answer, has seen this socket's own port rather than a proxy's.
   bool is_direct() const { return answer_.detail != 0; }
-  // The address, what happened there, and the likely cause.
+  // Describes a failure: the address, what happened there, and the likely cause.
   std::string trouble() const;
 
-  // It stays at `connected` until greet(). handshakes: null for a plaintext link. name: for its handshake.
+  // Advances the dial, which stays at `connected` until greet(). `handshakes` is null for a plaintext link, and `name`
+  // identifies the handshake there.
   Step advance(const Authenticator& authenticator, Handshakes* handshakes, uint64_t name);
   void greet(const Hello& hello);
 
@@ -62,7 +63,7 @@ class Dial {
   Step step_ = Step::connecting;
   Why why_ = Why::other;
   int error_ = 0;
-  std::string refusal_;  // what TLS has said
+  std::string refusal_;  // the error text of TLS
   Hello hello_{}, answer_{};
   size_t got_ = 0;  // bytes of the answer
 };

@@ -13,8 +13,8 @@
 
 namespace pycoll::tcp {
 
-// Dropping it cancels the handshake. Nobody may use the socket's TLS before it is over; Socket::shake_hands() then
-// gives the outcome at once.
+// A TLS handshake in progress, which is cancelled when it is dropped. Nobody may use the socket's TLS before it is
+// over; Socket::shake_hands() then gives the outcome at once.
 struct Handshake {
   Socket socket;
   uint64_t name;
@@ -23,12 +23,12 @@ struct Handshake {
 
 class Handshakes {
  public:
-  // finished: is notified when take_finished() has news. Raises TransportError.
+  // Starts the thread, which notifies `finished` when take_finished() has something to return. Raises TransportError.
   Handshakes(const TlsContext& context, Signal& finished);
   ~Handshakes();
 
   std::shared_ptr<Handshake> start(Socket& socket, Tls::Side side, uint64_t name);
-  // The names of those that are over.
+  // Returns the names of the handshakes that have ended since the last call.
   std::vector<uint64_t> take_finished();
 
  private:

@@ -28,7 +28,7 @@ void NoteStream::queue(const Word& word, const Note* note) {
   heartbeat_bytes_ = is_awaited(word.kind) ? 0 : heartbeat_bytes_ + sizeof word;
 }
 
-// An error is seen by who reads.
+// Errors are left for the reader to notice.
 void NoteStream::write() {
   while (!out_.empty()) {
     const iovec from[] = {{out_.data(), out_.size()}};

@@ -1,4 +1,4 @@
-// A connection between two processes for what they tell each other beside the data. See docs/wire.md.
+// The control connection between two processes. See docs/internals/wire.md.
 #pragma once
 #include <cstring>
 #include <vector>
@@ -8,7 +8,7 @@
 
 namespace pycoll::tcp {
 
-// What a note follows, or stands alone.
+// A fixed-size control message, which stands alone or precedes a Note.
 struct Word {
   enum class Kind : uint32_t {
     heartbeat,  // number: as Hello::detail; value: as Hello::asks
@@ -16,7 +16,7 @@ struct Word {
     call = 3,  // number: a connection that the receiver is to dial; value: its Description
     close,     // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
     key,       // value: the next part of the key that signs the sender's datagrams; only under TLS
-    park,      // The sender is short of descriptors, and ends its sockets with the receiver.
+    park,      // The sender is short of descriptors, and closes its sockets to the receiver.
     // These two pass from neighbour to neighbour. number: the rank that they are for.
     invite,  // value: a rank that it is to dial
     ended,   // value: a rank that has ended for certain
@@ -44,20 +44,20 @@ class NoteStream {
   explicit operator bool() const { return bool(connection_); }
   Connection& connection() const { return *connection_; }
 
-  // Sends at once what the system takes, and the rest when write() is called.
+  // Sends a message as far as the kernel accepts it, and leaves the rest to write().
   void send(const Word& word, const Note* note = nullptr);
-  // Sends nothing before write() is called.
+  // Queues a message until write() is called.
   void queue(const Word& word, const Note* note = nullptr);
   void write();
-  // Bytes that the other's system does not have yet.
+  // Returns the bytes that the peer's kernel has not acknowledged.
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
-  // Whether it has all but heartbeats, of which one is nearly always unacknowledged, gossip, and a word that parks it.
+  // Whether all is acknowledged except heartbeats, of which one is nearly always in flight, gossip and `park`.
   bool flushed() const { return backlog() <= heartbeat_bytes_; }
-  // Remembers the word that was sent last, and says whether the other's system has it.
+  // Marks the last word sent; has_mark_arrived() says whether the peer's kernel has acknowledged it.
   void mark() { since_mark_ = 0; }
   bool has_mark_arrived() const { return backlog() <= since_mark_; }
 
-  // Calls take(word, note) for all that has come; false at the end, and after what nobody sends who knows better.
+  // Calls take(word, note) for each message received. Returns false at the end of the stream or after an invalid one.
   template <class Take>
   bool read(Take&& take) {
     bool awaited = false;  // the sender may wait until it is flushed
@@ -85,9 +85,9 @@ class NoteStream {
   }
 
  private:
-  // Bytes added to in_; none if there are none now, 0 at the end.
+  // Reads into in_ and returns the count: nullopt if nothing is available, 0 at the end of the stream.
   std::optional<size_t> receive();
-  // Texts end within their fields, whoever wrote them.
+  // Null-terminates the note's strings, whatever the sender wrote.
   static void terminate(Note& note);
 
   SharedConnection connection_;

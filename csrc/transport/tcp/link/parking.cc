@@ -1,5 +1,5 @@
-// How a link makes do with fewer descriptors than it has connections: those of idle ranks give their sockets up. A
-// connection outlives its sockets anyway, so its users notice nothing. See docs/wire.md.
+// Parking: a link that is short of descriptors closes the sockets of idle ranks. A connection outlives its sockets
+// anyway, so its users notice nothing. See docs/internals/wire.md.
 #include <sys/resource.h>
 
 #include <algorithm>

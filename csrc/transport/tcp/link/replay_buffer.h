@@ -25,19 +25,19 @@ class ReplayBuffer {
       end_ += count;
     }
   }
-  // Forgets what lies before the offset. If that is behind the end, the stream goes on there.
+  // Drops the bytes before the offset. If that is past the end, the stream continues there.
   void drop_before(uint64_t offset) {
     const size_t count = offset > begin() ? std::min<uint64_t>(offset - begin(), size_) : 0;
     size_ -= count;
     first_ = size_ ? (first_ + count) % capacity_ : 0;  // An empty ring begins anew in memory that is still cached.
     end_ = std::max(end_, offset);
   }
-  // The next piece from an offset between begin() and end() on.
+  // Returns the contiguous bytes that start at an offset between begin() and end().
   ConstBytes from(uint64_t offset) const {
     const size_t at = (first_ + (offset - begin())) % capacity_;
     return {ring_.get() + at, std::min<size_t>(end_ - offset, capacity_ - at)};
   }
-  // Gives the memory back if nothing is kept.
+  // Frees the memory if the buffer is empty.
   void shrink() {
     if (size_) return;
     ring_.reset();

@@ -10,7 +10,7 @@
 namespace pycoll::tcp {
 namespace {
 
-constexpr size_t kMostNamed = 4;  // ranks that cannot be reached
+constexpr size_t kMostNamed = 4;  // unreachable ranks that an error names
 constexpr size_t kKeptAdmissions = 8;
 
 }  // namespace
@@ -22,7 +22,7 @@ void Roster::grow(int size) {
   link_.authenticator_.grow(size);
   link_.detector_.grow(size);
   link_.pids_.resize(size_t(size));
-  // They count only once they have a place, since their join may fail before.
+  // New ranks count only once they have an address, since their join may fail before.
   for (int peer = link_.size_.exchange(size); peer < size; ++peer) link_.detect(liveness::Detector::Excluded{peer});
 }
 
@@ -62,7 +62,7 @@ void Roster::connect(std::vector<Place> places, const std::vector<std::string>& 
   PYCOLL_CHECK(int(places.size()) == link_.size(), "tcp: rank ", link_.rank(), " got ", places.size(),
                " places, wanted ", link_.size());
   std::vector<int> present;
-  for (int peer = 0; peer < link_.size(); ++peer) {  // The thread could not raise what is wrong with an address.
+  for (int peer = 0; peer < link_.size(); ++peer) {  // The link's thread could not raise an invalid address.
     const Place& place = places[size_t(peer)];
     PYCOLL_CHECK(!place.hosts.empty() || peer < first_new, "tcp: rank ", link_.rank(), " got no address of host ",
                  place.name, ", wanted one");

@@ -33,7 +33,7 @@ void Routes::order_addresses() {
   for (const std::string& host : place_.hosts) add({host, place_.port});
 }
 
-// Interfaces of both sides are paired in the order in which they were named. A way that is named, or has worked, gets
+// Interfaces of both sides are paired in the order in which they were named. A route that is named, or has worked, gets
 // every second attempt; the others take over when it is down.
 Route Routes::route(size_t attempt, std::optional<size_t> stream) const {
   const auto all = std::span(addresses_).first(place_.named.empty() || fallback_ ? addresses_.size() : preferred_);

@@ -1,5 +1,5 @@
-// The ways to one rank's port, and what came of trying them. Like the state machines of liveness/, it has no clock, but
-// it needs socket addresses.
+// The routes to one rank's port, and the results of dialling them. Like the state machines of liveness/, it has no
+// clock, but it needs socket addresses.
 #pragma once
 #include <map>
 #include <optional>
@@ -10,53 +10,52 @@
 
 namespace pycoll::tcp {
 
-// Where a rank can be reached.
+// The addresses at which a rank can be reached.
 struct Place {
-  std::string name;                // of its host, for people
+  std::string name;                // the host's name, for messages
   std::vector<std::string> hosts;  // addresses, the most promising first; none: the rank is no member any more
   uint16_t port = 0;
   std::vector<std::string> rails{};    // addresses that data go to at the same time; none: to the one that was reached
   std::vector<std::string> unbound{};  // addresses of its machine at which it does not listen
-  // Bytes by which a port that several listeners share passes a caller on to this rank; "": the port is its own. Such a
-  // port may lie behind a proxy, and takes no datagrams.
+  // The bytes that make a shared port forward a caller to this rank, or "" if the port is its own. A shared port may
+  // lie behind a proxy, and takes no datagrams.
   std::string prefix{};
-  // Where the network that the user named leads to the rank. `hosts` then serve only if no connection comes about
-  // there.
+  // The rank's addresses on the network that the user named. `hosts` are then only a fallback.
   std::vector<Address> named{};
 };
 
 class Routes {
  public:
-  // interfaces: by which this rank's data leave, all at the same time; none: by the system's choice.
+  // Sets the rank's addresses, and the interfaces by which data leave in parallel. Without any, the system chooses.
   void set_place(Place place, std::vector<std::string> interfaces);
   bool has_place() const { return !place_.hosts.empty(); }
   const Place& place() const { return place_; }
-  // How many ways data may take at the same time.
+  // Returns how many routes data may take in parallel.
   size_t rails() const { return std::max({size_t(1), interfaces_.size(), place_.rails.size()}); }
-  // How many attempts would try each address once.
+  // Returns how many attempts would try each address once.
   size_t round() const { return addresses_.size(); }
 
-  // For that attempt, from 0, of a connection. stream: its number if it is for data, which take the rails in turn.
+  // Returns the route for a connection's attempt, counted from 0. Data connections rotate over the rails by `stream`.
   Route route(size_t attempt, std::optional<size_t> stream) const;
-  // Where the rank most likely is.
+  // Returns the rank's most likely address.
   const Address& best() const { return addresses_.front(); }
   // Whether the rank has proven itself at best(), has announced that address, or has called from one of its own.
   bool is_trusted() const;
   // Whether the rank had to call because this one's calls did not get through.
   bool is_undialable() const { return undialable_ && !verified_; }
 
-  // The control connection is about to be dialed. patience: seconds from its first dial in which the named network has
-  // no rival, so that neither a lost packet nor a slow line decides which one data take.
+  // Records a dial of the control connection. For `patience` seconds after the first, only the named network is tried,
+  // so that neither a lost packet nor a slow link decides which network data take.
   void note_attempt(size_t attempt, double now, double patience);
-  // Full packets have passed both ways. If that was on the named network, an outage of it is waited out.
+  // Records that full-size packets have passed both ways. If that was on the named network, its outage is waited out.
   void note_open() { has_opened_ = true; }
   void note_answer(const Route& route);
   void note_failure(const Dial& dial);
-  // outran: this rank had been calling in vain for a while.
+  // Records the address from which the rank has dialled. `outran` means that this rank's own dials had been failing.
   void note_caller(const Address& source, bool outran);
-  // Of all addresses that failed, the most promising first.
+  // Describes the failures at all addresses, the most promising first.
   std::string troubles() const;
-  // A sentence if the rank has answered outside the named network, else "".
+  // Returns a sentence if the rank has answered outside the named network, else "".
   const std::string& detour() const { return detour_; }
 
  private:
@@ -65,13 +64,13 @@ class Routes {
   Place place_;
   std::vector<std::string> interfaces_;
   std::vector<Address> addresses_;  // the most promising first
-  size_t preferred_ = 0;            // So many of them are named, have answered, or have called.
+  size_t preferred_ = 0;            // how many of them are named, have answered, or have dialled in
   std::optional<double> first_dial_;
   std::optional<size_t> fallback_;  // the attempt from which all addresses are tried
   bool has_opened_ = false, was_mute_ = false;
   std::string detour_;
   std::optional<Address> verified_;
-  std::string caller_;  // whence the rank has first called
+  std::string caller_;  // the source address of the rank's first dial
   bool undialable_ = false;
   std::map<std::string, std::string> troubles_;  // by address
 };

@@ -1,5 +1,5 @@
-// What a connection may have to send again. Long parts stay in their sender's memory until it wants that back. By then
-// most of them have arrived, and are never copied. Offsets count from the stream's beginning.
+// The sent bytes that a connection may have to replay. Long parts stay in their sender's memory until it wants that
+// back. By then most of them have arrived, and are never copied. Offsets count from the stream's beginning.
 // Acknowledgements of pycoll's own, in place of the kernel's, would cost a copy of every byte. Short messages are
 // copied whole, and so is all traffic on high-latency links or through a shared port.
 #pragma once
@@ -21,16 +21,16 @@ class SentBytes {
     between_.append(bytes);
     add({nullptr, bytes.size()});
   }
-  // The same without a copy. The memory must stay as it is until the bytes are dropped or copied.
+  // Appends bytes without copying them. The memory must stay as it is until the bytes are dropped or copied.
   void borrow(ConstBytes bytes) { add({bytes.data(), bytes.size()}); }
-  // Forgets what lies before the offset. If that is behind the end, the stream goes on there.
+  // Drops the bytes before the offset. If that is past the end, the stream continues there.
   void drop_before(uint64_t offset) {
     take_before(offset, [](ConstBytes) {});
     copied_.drop_before(offset);
     copy_before(0);
   }
 
-  // Where the last loan from this memory ends; 0 if there is none.
+  // Returns the offset at which the last bytes borrowed from this memory end, or 0 if there are none.
   uint64_t end_of_loans(ConstBytes memory) const {
     const std::less<const std::byte*> less;
     uint64_t at = end();
@@ -38,15 +38,15 @@ class SentBytes {
       if (part->lent && !less(part->lent, memory.data()) && less(part->lent, memory.data() + memory.size())) return at;
     return 0;
   }
-  // Ends the loans before the offset.
+  // Copies the borrowed bytes before the offset, which releases their memory.
   void copy_before(uint64_t offset) {
     const auto copy = [this](ConstBytes piece) { copied_.append(piece); };
     take_before(offset, copy);
     while (!parts_.empty() && !parts_.front().lent) take_before(copied_.end() + parts_.front().bytes, copy);
   }
-  // The next piece from an offset between begin() and end() on. There must be no loans.
+  // Returns the contiguous bytes that start at an offset between begin() and end(). None may be borrowed.
   ConstBytes from(uint64_t offset) const { return copied_.from(offset); }
-  // Gives the memory back if nothing is kept.
+  // Frees the memory if nothing is kept.
   void shrink() {
     copied_.shrink();
     between_.shrink();

@@ -15,7 +15,7 @@ namespace timers = liveness::timers;
 constexpr size_t kKeptLinks = 8, kKeptPorts = 64;
 constexpr double kUnexplained = 2;  // seconds that the end of a link may take before the log says why
 
-// What stays for ranks that were given up. Never destroyed: links may end while the process does.
+// The links and ports kept for ranks that were given up. It is never destroyed, since links may end during exit.
 struct Retired {
   std::mutex mutex;
   std::deque<std::unique_ptr<TcpLink>> links;
@@ -51,7 +51,7 @@ TcpLink::TcpLink(const tcp::Key& key, int rank, int size, liveness::Timeouts tim
   }
 }
 
-// The ports close first, so that whoever sees a socket end and calls is refused.
+// The ports close first, so that a peer which sees a socket end and redials is refused.
 TcpLink::~TcpLink() {
   stopping_ = true;
   connections_.signal().notify();
@@ -60,8 +60,8 @@ TcpLink::~TcpLink() {
   for (const auto& [rank, notes] : notes_) say_goodbye(rank);
 }
 
-// A rank that was silent may come back long after the others have gone over to another link. It is told then that they
-// have. Of older links the ports stay open at least: else it would take all for dead, and go on alone beside them.
+// A silent rank may return long after the others have moved to another link, and is then told so. Older links keep at
+// least their ports open, or it would take all for dead and continue alone beside them.
 void TcpLink::retire(std::unique_ptr<TcpLink> link) {
   link->linger(false);
   Retired& all = retired();
@@ -211,7 +211,7 @@ void TcpLink::linger(bool interruptible) {
       if (interruptible) poll_interrupt();
       lock.lock();
     }
-  lingers_ = !for_notes.passed();  // One wait in vain is enough.
+  lingers_ = !for_notes.passed();  // After one timeout, later calls do not wait again.
   lock.unlock();
   flush();
 }

@@ -1,6 +1,6 @@
 // The link over TCP: the control connections of a process, and the thread that serves them and drives the failure
-// detector. Neighbours (liveness/overlay.h) are connected from the start, and other ranks when they need it.
-// Its port, its ranks and their certificates are the jobs of Acceptor, Roster and RankCertificates.
+// detector. Neighbours (liveness/overlay.h) are connected from the start, and other ranks when they need it. Acceptor,
+// Roster and RankCertificates manage its port, its ranks and their certificates.
 #pragma once
 #include <atomic>
 #include <condition_variable>
@@ -26,13 +26,13 @@ namespace pycoll {
 
 class TcpLink final : public Link, private tcp::Acceptor::Owner {
  public:
-  // Listens from now on, at one port of each of the addresses in `hosts`; "" stands for all of the machine.
-  // tls: for all its sockets; null: they carry plaintext.
+  // Starts listening on one port at each address in `hosts`, where "" stands for all. `tls` secures all sockets, or is
+  // null for plaintext.
   TcpLink(const tcp::Key& key, int rank, int size, liveness::Timeouts timeouts, const std::vector<std::string>& hosts,
           std::shared_ptr<const tcp::TlsContext> tls = nullptr);
-  // Not to be called in a fork, which does not have the thread.
+  // Stops the thread and closes the link. It must not run in a forked child, which lacks the thread.
   ~TcpLink() override;
-  // In place of delete. A link stays for ranks that were given up and do not know it yet.
+  // Destroys a link, or keeps it for as long as ranks that were given up may still have to be told so.
   static void retire(std::unique_ptr<TcpLink> link);
 
   tcp::Acceptor& acceptor() { return acceptor_; }
@@ -50,34 +50,34 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void heard(int) override {}
   void poll() override {}
 
-  // Before the process ends: until all has arrived that groups sent before they were closed, unless the receiver has
-  // ended, was given up, or is silent for longer than the heartbeat timeout.
+  // Waits, before the process ends, until all has arrived that groups sent before they were closed, unless the receiver
+  // has ended, was given up, or is silent for longer than the heartbeat timeout.
   void linger(bool interruptible);
-  // Without it, linger() returns at once: for a link whose only group may be given up before anybody has used it.
+  // Whether linger() waits at all. It need not for a link whose only group may be given up before its first use.
   bool lingers() const { return lingers_; }
   void set_lingers(bool lingers) { lingers_ = lingers; }
-  // Seconds that a packet takes there and back, to the farthest rank.
+  // Returns the round trip to the farthest neighbour, in seconds.
   double round_trip();
-  // The same to one rank. It is 0 for one that is no neighbour, or is behind a proxy, which acknowledges in its place.
+  // Returns the round trip to one rank, or 0 if it is no neighbour or a proxy acknowledges in its place.
   double round_trip_to(int rank);
   // Sends each neighbour a heartbeat, whose acknowledgement gives round_trip() another sample.
   void ping();
-  // A number that changes while data move.
+  // Returns a number that changes while data move.
   uint64_t carried();
 
-  // For a group's transport: what comes for the inbox, until it is dropped.
+  // Returns the queue of connections accepted for an inbox, which exists until drop().
   std::shared_ptr<tcp::Visits> visits(uint32_t inbox);
   void drop(uint32_t inbox);
   tcp::SharedConnection open(int rank, const tcp::Description& description);
-  // How many ways data may take to the rank at the same time.
+  // Returns how many routes data may take to the rank in parallel.
   size_t rails(int rank);
-  // False if the rank is unreachable, and no socket is left that could bring its last data.
+  // Whether data may still come from the rank: false once it is unreachable and has no data socket left.
   bool may_deliver(int rank);
 
   bool is_secure() const { return authenticator_.tls(); }
   bool forbids_plaintext() const { return forbids_plaintext_; }
   void forbid_plaintext() { forbids_plaintext_ = true; }
-  // This process has no file descriptor left for a connection.
+  // Whether this process has no file descriptor left for a connection.
   bool starved() const { return starved_; }
   bool in_fork() const { return birth_.in_fork(); }
 
@@ -129,10 +129,10 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   tcp::Epoll epoll_;
   // Link::mutex_ also guards what follows.
   tcp::Authenticator authenticator_;
-  std::unordered_map<int, tcp::PeerSamples> samples_;  // of the ranks that were contacted
+  std::unordered_map<int, tcp::PeerSamples> samples_;  // by rank, once contacted
   tcp::Connections connections_;
-  std::unordered_map<int, tcp::NoteStream> notes_;  // of the ranks that were contacted
-  std::vector<int> pids_;                           // of the ranks of this host, else 0
+  std::unordered_map<int, tcp::NoteStream> notes_;  // by rank, once contacted
+  std::vector<int> pids_;                           // by rank; 0 for ranks of other hosts
   tcp::Acceptor acceptor_;
   tcp::Datagrams datagrams_;
   tcp::Roster roster_{*this};
@@ -142,7 +142,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   double starving_since_ = 0, next_samples_ = 0;
   double moving_since_ = 0, moved_ = 0;  // Data have moved without a pause between these times.
   std::atomic<bool> starved_{false}, stopping_{false}, lingers_{true}, forbids_plaintext_{false};
-  std::thread thread_;  // last: what it uses is there
+  std::thread thread_;  // It comes last, so that all it uses is constructed.
 };
 
 }  // namespace pycoll

@@ -11,13 +11,13 @@
 namespace pycoll {
 namespace {
 
-// Questions are asked again, so they may be left out for a rank that has not read so many bytes.
+// Questions are repeated anyway, so they are skipped for a rank with this many unread bytes.
 constexpr size_t kMostQuestions = 64 << 10;
 
 }  // namespace
 
 void TcpLink::run() {
-  // Where it may, it comes before who computes: then nobody is silent because his machine is busy.
+  // Real-time priority, where permitted, keeps a rank from seeming silent because its machine is busy.
   const sched_param urgent{.sched_priority = 1};
   pthread_setschedparam(pthread_self(), SCHED_RR | SCHED_RESET_ON_FORK, &urgent);
   for (double next = 0; !stopping_;) {

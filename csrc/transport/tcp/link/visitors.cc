@@ -19,7 +19,7 @@ size_t most_visitors() {
   return getrlimit(RLIMIT_NOFILE, &files) == 0 ? std::min<size_t>(kMostVisitors, files.rlim_cur / 8) : kMostVisitors;
 }
 
-// False while more of the hello may come.
+// Reads more of the hello. Returns false while the rest may still come.
 bool read_hello(Visitor& visitor) {
   const iovec to[] = {{reinterpret_cast<std::byte*>(&visitor.hello) + visitor.got, sizeof visitor.hello - visitor.got}};
   try {

@@ -1,4 +1,4 @@
-// Connections whose hello has not come whole yet. They get a moment for it, and are few at a time.
+// Accepted sockets whose hello is not complete yet. Both their time and their number are limited.
 #pragma once
 #include <list>
 #include <optional>
@@ -15,7 +15,7 @@ struct Visitor {
   static constexpr int kGreeting = 5;  // seconds
 
   Socket socket;
-  std::string address;  // Only of one that speaks TLS. Once it has reset the socket, the system no longer tells.
+  std::string address;  // Kept only with TLS, since the system forgets it after a reset.
   std::shared_ptr<Handshake> handshake;
   Deadline until;
   Hello hello{};
@@ -34,17 +34,17 @@ class Visitors {
   void add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name);
   bool empty() const { return all_.empty(); }
   std::vector<int> sockets() const;
-  // Of one that can be read, by its socket's number: the visitor, once it has greeted or gone.
+  // Reads from the pending socket `fd`, and returns its visitor once the hello is complete or the socket has ended.
   std::optional<Visitor> read(int fd);
-  // Whether the oldest has to leave, because its time is over or too many wait.
+  // Whether the oldest visitor must be removed, because it has timed out or too many wait.
   bool oldest_must_leave() const;
-  // With all that has come from it by now, which may be its whole hello.
+  // Removes the oldest visitor, after a last read that may complete its hello.
   Visitor take_oldest();
 
  private:
   Visitor take(std::list<Visitor>::iterator visitor);
 
-  const size_t most_;       // of all links of the process together
+  const size_t most_;       // the limit for all links of the process together
   std::list<Visitor> all_;  // the oldest first
 };
 

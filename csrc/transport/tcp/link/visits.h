@@ -1,5 +1,5 @@
-// Connections that the link has accepted for one group, on their way to the group's transport; and how its threads are
-// woken for them, and for news.
+// A queue of the connections that the link has accepted for one group's transport, with the signal that wakes the
+// transport's threads.
 #pragma once
 #include <atomic>
 #include <functional>
@@ -25,24 +25,24 @@ class Visits : public Signal {
     std::shared_ptr<Connection> connection;
   };
 
-  // For the group's transport. Made with the group, while ranks still tell each other what went wrong.
+  // Returns the transport's epoll. It is created with the group, while ranks can still exchange set-up errors.
   Epoll& epoll() { return epoll_; }
   void add(Visit visit) {
     put(waiting_, std::move(visit));
     if (abandoned_) abandon();
   }
-  // Connections for operations are closed from now on, so that their senders learn that nobody reads.
+  // Closes new connections, except for membership traffic, so that their senders learn that nobody reads.
   void abandon() {
     abandoned_ = true;
     const std::lock_guard lock(mutex_);
     std::erase_if(waiting_, [](const Visit& visit) { return visit.description.traffic != Traffic::membership; });
   }
   std::vector<Visit> take() { return take(waiting_); }
-  // The connection of that name has something to do that its socket will not tell.
+  // Wakes the transport for a connection that has work which its socket will not signal.
   void wake(uint64_t name) { put(woken_, name); }
   std::vector<uint64_t> take_woken() { return take(woken_); }
 
-  // The link's thread calls it when data of the connection of that name have arrived. It is set before any is watched.
+  // A callback that the link's thread runs when a connection's data have arrived. It is set before any is watched.
   std::function<void(uint64_t name, Moved moved)> on_progress;
 
  private:

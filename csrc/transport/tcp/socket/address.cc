@@ -22,13 +22,13 @@ std::string host_of(const sockaddr* raw, socklen_t bytes) {
   return host;
 }
 
-// How little an address promises: bridges of containers have the same one on every machine. A routed host may have its
-// address on the loopback interface.
+// Ranks an address, lower being better. Container bridges have the same one on every machine, and a routed host may
+// have its address on the loopback interface.
 int rank_of(const ifaddrs& entry, const std::string& host) {
   if (entry.ifa_flags & IFF_LOOPBACK) return host.starts_with("127.") || host == "::1" ? 3 : 2;
   for (const char* prefix : {"docker", "br-", "virbr", "veth", "cni", "flannel", "podman", "lxc"})
     if (std::string_view(entry.ifa_name).starts_with(prefix)) return 2;
-  // One of IPv6 that is valid on its link alone needs the interface's name, which is another one there.
+  // IPv4 comes first. A link-local IPv6 address needs an interface name, which differs on the peer.
   return entry.ifa_addr->sa_family == AF_INET ? 0 : 1;
 }
 
@@ -61,7 +61,7 @@ uint16_t Address::port() const {
                                     : reinterpret_cast<const sockaddr_in&>(raw_).sin_port);
 }
 
-// An address of IPv4 that came through a socket of IPv6 is one of IPv4.
+// An IPv4-mapped IPv6 address is returned in its IPv4 form.
 std::string Address::host() const {
   const std::string host = host_of(raw(), bytes_);
   return host.starts_with("::ffff:") && host.find('.') != std::string::npos ? host.substr(7) : host;

@@ -1,4 +1,4 @@
-// Where a process can be reached: an address of IPv4 or IPv6, and a port.
+// An IPv4 or IPv6 address with a port.
 #pragma once
 #include <sys/socket.h>
 
@@ -11,7 +11,7 @@ namespace pycoll::tcp {
 
 class Address {
  public:
-  // host: "10.0.0.1", "fe80::1%eth0", no name. Raises TransportError.
+  // Parses a numeric host such as "10.0.0.1" or "fe80::1%eth0", but no name. Raises TransportError.
   Address(const std::string& host, uint16_t port);
   Address(const sockaddr_storage& raw, socklen_t bytes) : raw_(raw), bytes_(bytes) {}
 
@@ -20,7 +20,7 @@ class Address {
   int family() const { return raw_.ss_family; }
   uint16_t port() const;
   std::string host() const;
-  // "10.0.0.1:4000", "[fe80::1%eth0]:4000"
+  // Formats the address as "10.0.0.1:4000" or "[fe80::1%eth0]:4000".
   std::string text() const;
   bool operator==(const Address& other) const {
     return bytes_ == other.bytes_ && std::memcmp(&raw_, &other.raw_, bytes_) == 0;
@@ -31,9 +31,9 @@ class Address {
   socklen_t bytes_ = 0;
 };
 
-// Of this machine's network interfaces that are up, the most promising first: those of containers and virtual machines,
-// which every machine may have alike, come last, and the loopback only where there is no other. interfaces: "eth0,eth1"
-// for these alone. Raises InvalidArgument if there is none of that name.
+// Returns the addresses of this machine's active interfaces, the most promising first. Those of containers and virtual
+// machines, which may be the same on every machine, come last, and the loopback only if there is no other.
+// `interfaces`, such as "eth0,eth1", restricts the choice; InvalidArgument is raised if none of them exists.
 std::vector<std::string> own_hosts(const std::string& interfaces);
 
 }  // namespace pycoll::tcp

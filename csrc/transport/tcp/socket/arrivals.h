@@ -1,4 +1,4 @@
-// What the kernel knows of the packets that have arrived at either end of a socket, whether anybody reads or not.
+// The kernel's counts of the packets that have arrived at either end of a socket, whether or not anybody reads.
 #pragma once
 #include <cstdint>
 
@@ -6,7 +6,7 @@
 
 namespace pycoll::tcp {
 
-// All is zero where the kernel knows less.
+// A socket's arrival counters. Fields that the kernel does not report are zero.
 struct Arrivals {
   struct Direction {
     uint64_t count = 0;  // It grows whenever something new arrives.

@@ -80,7 +80,7 @@ void Authenticator::learn_key_word(int from, uint64_t word) {
   if (Pair& pair = pairs_[size_t(from)]; pair.learned < kKeyWords) pair.other_key[pair.learned++] = word;
 }
 
-// Zeros where OpenSSL fails.
+// Computes a hello's HMAC, which is all zeros if OpenSSL fails.
 Digest Authenticator::proof_of(const Hello& hello) const {
   if (!tls_) return hmac_.of(hello.signed_bytes());
   const void* key = &key_;

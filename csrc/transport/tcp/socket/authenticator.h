@@ -1,5 +1,6 @@
 // Signs a rank's hellos with the link's key, and accepts each hello of the other ranks once. The proof covers sender,
-// receiver and a serial number, so a copy is worth nothing anywhere, and no round trip is needed. See docs/wire.md.
+// receiver and a serial number, so a copy is worth nothing anywhere, and no round trip is needed. See
+// docs/internals/wire.md.
 //
 // With TLS the link's key only tells links apart, since a rank that is expelled has it too. A rank is then known by the
 // subject that is pinned for it, and signs its heartbeats with a key that only their receiver gets.
@@ -14,12 +15,12 @@
 
 namespace pycoll::tcp {
 
-// The same on all ranks of a link, and never used for another link: serial numbers begin anew with each.
+// The key that all ranks of a link share. It is never reused, since serial numbers restart with each link.
 using Key = Digest;
 
 class Authenticator {
  public:
-  // A key for heartbeats travels in so many words.
+  // The number of 64-bit words in which a heartbeat key is sent.
   static constexpr uint32_t kKeyWords = sizeof(Key) / sizeof(uint64_t);
 
   Authenticator(const Key& key, int rank, int size, std::shared_ptr<const TlsContext> tls = nullptr);
@@ -29,35 +30,35 @@ class Authenticator {
 
   int rank() const { return rank_; }
   int size() const { return int(pairs_.size()); }
-  // Null for a link in clear.
+  // Returns the TLS context, or null for a plaintext link.
   const TlsContext* tls() const { return tls_.get(); }
-  // The hello with this rank as its sender, the next serial number, and the proof.
+  // Returns the hello with this rank as its sender, the next serial number, and the proof.
   Hello sign(Hello hello, int to);
-  // Whether a rank has signed it for this one, and it is new.
+  // Accepts a hello if a rank has signed it for this one and it is no replay.
   bool accept(const Hello& hello);
 
-  // What proves to the sender of a hello that it has reached this rank.
+  // Returns the signed answer, which proves to the hello's sender that it has reached this rank.
   Hello answer(const Hello& hello, uint32_t detail = 0) const;
   bool is_answer(const Hello& answer, const Hello& hello) const;
 
   // Whether the other end of the socket may be that rank, by its certificate.
   bool may_be(int rank, const Socket& socket) const;
-  // It has proven to be that rank.
+  // Stores the certificate of a socket whose other end has proven to be that rank.
   void remember(int rank, const Socket& socket);
   // Sets the certificate of a rank that has not connected yet. A rank's subject never changes.
   void pin(int rank, const PeerCertificate& announced);
-  // From now on, a rank without a subject is refused. Before, its first connection sets the subject.
+  // Starts refusing ranks without a pinned subject. Until then, a rank's first connection sets its subject.
   void require_pins() { requires_pins_ = true; }
   uint64_t certificate_changes() const { return certificate_changes_; }
-  // The latest that the rank has shown, else the one that is pinned, or "".
+  // Returns the latest certificate that the rank has shown, else the pinned one, or "".
   const std::string& certificate(int rank) const { return pairs_[size_t(rank)].known.certificate; }
-  // Of the key that signs the heartbeats to a rank, and from it.
+  // Returns a word of the key that signs heartbeats to a rank; learn_key_word() collects the key of those from it.
   uint64_t key_word(int to, uint32_t index) const { return pairs_[size_t(to)].own_key[index]; }
   void learn_key_word(int from, uint64_t word);
 
  private:
   using KeyWords = std::array<uint64_t, kKeyWords>;
-  // Heartbeats are counted apart, since each one that is lost would leave a gap among the connections.
+  // The state shared with one rank. Heartbeats have their own serial numbers, since lost ones would leave gaps.
   struct Pair {
     uint64_t connections_signed = 0, heartbeats_signed = 0;
     Serials connections_seen;

@@ -1,4 +1,4 @@
-// What a thread waits for.
+// An owner of an epoll descriptor.
 #pragma once
 #include <sys/epoll.h>
 #include <unistd.h>
@@ -21,7 +21,7 @@ class Epoll {
   Epoll& operator=(const Epoll&) = delete;
 
   int fd() const { return fd_; }
-  // Adds it, or changes what is waited for. name: what its events say. False if the system refuses.
+  // Registers a descriptor or changes its events, which will carry `name`. Returns false if the system refuses.
   bool set(int fd, uint32_t events, uint64_t name) {
     epoll_event event{events, {.u64 = name}};
     return epoll_ctl(fd_, EPOLL_CTL_ADD, fd, &event) == 0 ||

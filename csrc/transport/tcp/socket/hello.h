@@ -1,4 +1,4 @@
-// The first bytes on every socket: they tell ranks of the job from strangers. See docs/wire.md.
+// The first bytes on every socket: they tell ranks of the job from strangers. See docs/internals/wire.md.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -8,11 +8,11 @@
 
 namespace pycoll::tcp {
 
-// What a connection for data carries.
+// The group, traffic class and use of a data connection.
 struct Description {
   // On all but the first kind, chunks come once and in the order of their messages.
   enum class Use : uint8_t {
-    repeating,  // It may bring again what another one is slow to bring.
+    repeating,  // It may repeat chunks that another connection is slow to deliver.
     one_way,
     two_way  // The other end may send its own chunks back over it.
   };
@@ -31,19 +31,19 @@ struct Hello {
   static constexpr uint16_t kVersion = 6;
   enum class Purpose : uint8_t {
     connect,  // This socket is to carry the connection `number`.
-    alive,    // a datagram, and all that there is to say
-    answer    // to a hello that connects, whose serial number it has
+    alive,    // a heartbeat datagram
+    answer    // the answer to `connect`, with the same serial number
   };
 
   uint32_t magic = kMagic;
   uint16_t version = kVersion;
   Purpose purpose = Purpose::connect;
-  uint8_t asks = 0;          // of a heartbeat: 1 for a ping, 0 for the reply
+  uint8_t asks = 0;          // in a heartbeat: 1 for a ping, 0 for the reply
   uint64_t serial = 0;       // counts the sockets, or the heartbeats, from one rank to another
   int32_t from = 0, to = 0;  // ranks of the link
   uint32_t number = 0;       // as in ConnectionId; odd for data of the higher rank, even for those of the lower
-  // Of a ping: milliseconds since the first unanswered one. Of a caller: its source port. Of the answer: 1 if the
-  // callee has seen that port.
+  // In a ping: milliseconds since the first unanswered one. In a caller's hello: its source port. In the answer: 1 if
+  // the callee has seen that port.
   uint32_t detail = 0;
   Description description{};
   Digest proof{};  // HMAC of all that stands before it, under the link's key

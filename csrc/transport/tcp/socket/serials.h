@@ -10,7 +10,7 @@ namespace pycoll::tcp {
 
 class Serials {
  public:
-  // False if the number has been seen before.
+  // Adds a number. Returns false if it has been seen before.
   bool insert(uint64_t serial) {
     auto next = ranges_.upper_bound(serial);
     const auto before = next == ranges_.begin() ? ranges_.end() : std::prev(next);

@@ -19,7 +19,7 @@ class Signal {
   Signal(const Signal&) = delete;
   Signal& operator=(const Signal&) = delete;
 
-  // Readable from notify() to quiet().
+  // Returns a descriptor that is readable from notify() until quiet().
   int fd() const { return fd_; }
   void notify() { eventfd_write(fd_, 1); }
   void quiet() {

@@ -2,7 +2,7 @@
 
 #include <linux/inet_diag.h>
 #include <linux/sockios.h>
-#include <linux/tcp.h>  // that of the C library does not know the shortest round trip
+#include <linux/tcp.h>  // The C library's header lacks the shortest round trip.
 #include <netinet/in.h>
 #include <poll.h>
 #include <pthread.h>
@@ -23,7 +23,7 @@ namespace {
 
 constexpr int kKeepAlive = 30;  // seconds without a packet
 
-// What a fork has to close. Never destroyed: sockets may outlive it at the end of the process.
+// The sockets that a forked child has to close. It is never destroyed, since sockets may outlive it during exit.
 struct Open {
   std::mutex mutex;
   std::set<int> all;
@@ -43,10 +43,10 @@ void close_in_fork() {
     pthread_atfork([] { open_sockets().mutex.lock(); }, [] { open_sockets().mutex.unlock(); }, close_in_fork);
 
 void set(int fd, int level, int option, int value) {
-  setsockopt(fd, level, option, &value, sizeof value);  // what a system does not know, it goes without
+  setsockopt(fd, level, option, &value, sizeof value);  // An option that the system lacks is ignored.
 }
 
-tcp_info info(int fd) {  // zeros where the system knows less
+tcp_info info(int fd) {  // Fields that the kernel lacks stay zero.
   tcp_info info{};
   socklen_t bytes = sizeof info;
   getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &bytes);
@@ -67,8 +67,8 @@ Socket::Socket(int fd) {
   if (fd < 0) return;
   descriptor_ = std::make_shared<const Descriptor>(fd);
   set(fd, IPPROTO_TCP, TCP_NODELAY, 1);
-  // What is between two machines may forget a connection over which nothing goes for minutes. Not TCP_USER_TIMEOUT: it
-  // also ends connections with a peer that is there but busy, and signs of life tell whether it is there.
+  // Middleboxes may drop a connection that is idle for minutes. TCP_USER_TIMEOUT is not used, since it also ends
+  // connections with a live but busy peer; heartbeats detect dead ones.
   set(fd, SOL_SOCKET, SO_KEEPALIVE, 1);
   set(fd, IPPROTO_TCP, TCP_KEEPIDLE, kKeepAlive);
   set(fd, IPPROTO_TCP, TCP_KEEPINTVL, kKeepAlive);
@@ -83,16 +83,16 @@ Socket::Descriptor::Descriptor(int fd) : fd(fd) {
 Socket::Descriptor::~Descriptor() {
   Open& open = open_sockets();
   const std::lock_guard lock(open.mutex);
-  if (open.all.erase(fd)) ::close(fd);  // else this is a fork, which has closed it
+  if (open.all.erase(fd)) ::close(fd);  // Otherwise this is a forked child, which has closed it.
 }
 
-// None if the system refuses, and errno says why.
+// Returns a bound socket, or an empty one with errno set.
 Socket Socket::bound(int type, const std::string& host, uint16_t port) {
   const Address address(host.empty() ? "::" : host, port);
   Socket socket(::socket(address.family(), type | SOCK_NONBLOCK | SOCK_CLOEXEC, 0));
   if (socket) {
     set(socket.fd(), IPPROTO_IPV6, IPV6_V6ONLY, 0);
-    set(socket.fd(), IPPROTO_IP, IP_FREEBIND, 1);  // an address of IPv6 is listed before the system lets it be bound
+    set(socket.fd(), IPPROTO_IP, IP_FREEBIND, 1);  // An IPv6 address is listed before it can be bound.
     if (bind(socket.fd(), address.raw(), address.bytes()) == 0) return socket;
   }
   return host.empty() ? bound(type, "0.0.0.0", port) : Socket();
@@ -199,7 +199,7 @@ double Socket::patience() const {  // RFC 6298
   return is_flowing ? 8 * seconds : seconds;
 }
 
-// In no other state is BBR's window without a gain.
+// BBR's window gain is 1 only in this state.
 std::optional<size_t> Socket::in_flight_while_probing() const {
   constexpr uint32_t kNoGain = 1 << 8;
   tcp_cc_info control{};
@@ -249,7 +249,7 @@ Progress Socket::progress() const {
 constexpr char kBbr[] = "bbr";
 
 bool Socket::make_far() {
-  constexpr unsigned kAnyRate = ~0u - 1;  // bytes a second; that there is a limit makes the system pace
+  constexpr unsigned kAnyRate = ~0u - 1;  // bytes per second; any limit turns on pacing
   setsockopt(fd(), SOL_SOCKET, SO_MAX_PACING_RATE, &kAnyRate, sizeof kAnyRate);
   return setsockopt(fd(), IPPROTO_TCP, TCP_CONGESTION, kBbr, sizeof kBbr - 1) == 0;
 }

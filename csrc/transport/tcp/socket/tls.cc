@@ -16,7 +16,7 @@ namespace pycoll::tcp {
 namespace {
 
 constexpr size_t kRecordBytes = 16 << 10;    // the most that TLS permits
-constexpr size_t kBatchBytes = 128 << 10;    // of records for one call of the system; they stay in the cache
+constexpr size_t kBatchBytes = 128 << 10;    // bytes of records per system call, which stay in the cache
 constexpr size_t kMostUnanswered = 4096;     // records that are remembered before the system is asked
 constexpr uint64_t kRecordsOfKey = 1 << 22;  // RFC 8446, 5.5, allows AES-GCM 2^24.5
 
@@ -65,7 +65,7 @@ class RecordCutter {
   RecordCutter(std::span<const iovec> parts, size_t skip) : parts_(parts), at_(skip) { skip_finished(); }
 
   bool empty() const { return parts_.empty(); }
-  // Valid until the next call.
+  // Returns the next record's plaintext, which is valid until the next call.
   ConstBytes next() {
     if (parts_.size() == 1 || parts_[0].iov_len - at_ >= kRecordBytes) return take(kRecordBytes);
     size_t bytes = 0;
@@ -188,7 +188,7 @@ void Tls::encrypt(ConstBytes bytes) {
   unsent_.push_back({taken_ + out_.size() - flushed_, encrypted_ += put});
 }
 
-// True if the system has taken all.
+// Sends the pending records, and returns true if the kernel has accepted all.
 bool Tls::flush() {
   if (out_.empty()) return true;
   const ssize_t put = send(fd_, out_.data() + flushed_, out_.size() - flushed_, MSG_DONTWAIT | MSG_NOSIGNAL);

@@ -17,7 +17,7 @@ constexpr int kNoList = 3, kListSignatureFails = 8, kListNotYetValid = 11, kList
 constexpr unsigned long kCheckRevocations = 0x4, kOfWholeChain = 0x8, kPartialChain = 0x80000, kIgnoreDates = 0x200000;
 
 constexpr const char* kSuites = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256";
-constexpr long kChainBytes = 16 << 10;        // that a caller may send as its certificates
+constexpr long kChainBytes = 16 << 10;        // the longest certificate chain that a caller may send
 constexpr size_t kReadAheadBytes = 96 << 10;  // One call of the system then brings several records.
 
 constexpr char kKeyIdentity[] = "pycoll";
@@ -33,7 +33,8 @@ std::string der_of(const T* object, int (*encode)(const T*, openssl::Octet**)) {
   return der;
 }
 
-// A CA need not have a revocation list, and a list counts whatever its dates are: else a job would end with it.
+// Whether a verification error is ignored. A CA need not have a revocation list, and a list counts whatever its dates
+// are, or its expiry would end a job.
 bool is_tolerated(const openssl::Verification* verification) {
   const openssl::Library& ssl = openssl::library();
   switch (ssl.X509_STORE_CTX_get_error(verification)) {
@@ -62,7 +63,7 @@ int note_certificate(int accepted, openssl::Verification* verification) noexcept
   return 1;
 }
 
-// Both return the length of the key, and 0 for none.
+// The client's and the server's pre-shared key callbacks. Both return the key's length, or 0 for none.
 unsigned offer_key(openssl::Ssl*, const char*, char* identity, unsigned identity_room, openssl::Octet* key,
                    unsigned room) noexcept {
   if (!shaking || identity_room < sizeof kKeyIdentity) return 0;
@@ -113,8 +114,8 @@ void trust(openssl::Store* store, const Certificates& certificates) {
   }
 }
 
-// It trusts no certificate yet. Sessions are never resumed, so every connection is checked against the revocations of
-// its moment.
+// Creates a context that trusts no certificate yet. Sessions are never resumed, so every connection is checked against
+// the revocations of its moment.
 std::shared_ptr<openssl::Context> new_context() {
   const openssl::Library& ssl = openssl::library();
   ssl.ERR_clear_error();

@@ -1,4 +1,4 @@
-// What a process proves itself with in TLS 1.3, and whom it believes: certificates at both ends, or a pre-shared key.
+// A process's TLS 1.3 credentials and trust anchors: certificates at both ends, or a pre-shared key.
 #pragma once
 #include <memory>
 #include <mutex>
@@ -9,7 +9,8 @@
 
 namespace pycoll::tcp {
 
-// All in DER. chain: a certificate, then intermediate CAs. authorities: the trust anchors, which need not be roots.
+// Certificates in DER. `chain` is a certificate and then intermediate CAs. `authorities` are the trust anchors, which
+// need not be roots.
 struct Certificates {
   std::vector<std::string> chain, authorities, revocations;
 };
@@ -25,16 +26,16 @@ struct ChainError {
   std::string text;
 };
 
-// Verifies as a handshake does. purpose: "ssl_client" or "ssl_server"; "" ignores purposes and dates, as is right for a
-// signature made in the past. Raises as TlsContext does.
+// Verifies a chain as a handshake does. `purpose` is "ssl_client" or "ssl_server"; "" ignores purposes and dates, as is
+// right for a signature made in the past. Raises as TlsContext does.
 ChainError verify_chain(const Certificates& certificates, const std::string& purpose);
 
-// Who is at the other end. It is only a claim until the handshake has ended well.
+// The certificate of the other end. It is only a claim until the handshake has succeeded.
 struct PeerCertificate {
   std::string certificate, subject;  // DER
 };
 
-// What OpenSSL's callbacks need and learn in one handshake.
+// The inputs and results of OpenSSL's callbacks in one handshake.
 struct HandshakeState {
   std::string shared_key;  // empty with certificates
   PeerCertificate peer;    // whether it is accepted or not
@@ -43,17 +44,19 @@ struct HandshakeState {
 
 class TlsContext {
  public:
-  // These three raise InvalidArgument for what OpenSSL does not take, and TransportError if there is no OpenSSL.
+  // Creates a context with certificates. The constructors and load() raise InvalidArgument for what OpenSSL rejects,
+  // and TransportError if there is no OpenSSL.
   explicit TlsContext(const Credentials& credentials) { load(credentials); }
-  // The key only authenticates. Each connection has an ephemeral key exchange, as with certificates.
+  // Creates a context with a pre-shared key, which only authenticates. Each connection has an ephemeral key exchange,
+  // as with certificates.
   explicit TlsContext(std::string shared_key);
-  // For later connections. Any thread may call it.
+  // Replaces the credentials for later connections. Any thread may call it.
   void load(const Credentials& credentials);
 
-  // Null if there is no memory.
+  // Creates a session, or returns null if there is no memory.
   openssl::Ssl* new_session() const;
   const std::string& shared_key() const { return shared_key_; }
-  // As SSL_do_handshake.
+  // Calls SSL_do_handshake, with `state` available to the callbacks.
   static int shake_hands(openssl::Ssl* session, HandshakeState& state);
 
  private:

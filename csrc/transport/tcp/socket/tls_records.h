@@ -20,7 +20,7 @@ class IncomingRecords {
     }
   }
 
-  // Once all whole records are used up, at least so many bytes must come before any can be decrypted, or `plain` can.
+  // Returns a lower bound on the bytes that must arrive before `plain` can be decrypted, once whole records are read.
   size_t bytes_before(size_t plain) const {
     return std::max(got_ < kHeaderBytes ? got_ : kHeaderBytes + length_, plain) - got_;
   }
@@ -28,7 +28,7 @@ class IncomingRecords {
  private:
   static constexpr size_t kHeaderBytes = 5;
 
-  size_t got_ = 0;       // So many bytes of the present record have come, with its header.
+  size_t got_ = 0;       // the bytes received of the current record, with its header
   uint16_t length_ = 0;  // It is in the last two bytes of that header.
 };
 
