@@ -39,7 +39,7 @@ DeviceExchange DeviceBounce::show(ConstBuffer own, std::vector<const std::byte*>
           .half = NodeMemory::kHalfStage};
 }
 
-// Of a kernel that waits for those of the other ranks. One that goes into a graph is launched by the user.
+// Launches a kernel that waits for those of the other ranks. One that is captured into a graph is launched by the user.
 void DeviceBounce::launch_waiting(Deadline deadline, const std::function<void()>& launch) {
   if (captured_) return launch();
   SharedMemory& host = *node_.shared();
@@ -61,9 +61,9 @@ void DeviceBounce::launch_waiting(Deadline deadline, const std::function<void()>
   });
 }
 
-// Where ranks take turns on a device, a kernel that waits for another rank's keeps that one from running for a whole
-// time slice. An operation also begins and ends with such a meeting, since graphs count the halves of the buffers on
-// the devices, and may be using either one.
+// Synchronizes the ranks on the hosts. Where they time-share a device, a kernel that waited for another rank's would
+// block that one for a whole time slice. An operation also begins and ends with this barrier, since graphs track on the
+// device which half of the buffers is next, and may be using either one.
 void DeviceBounce::host_barrier(Deadline deadline) {
   stream_.synchronize(deadline, "a collective of ranks that share a device");
   node_.shared()->barrier(deadline);

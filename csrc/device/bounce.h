@@ -1,5 +1,5 @@
-// The devices of a node's ranks: what their kernels meet in and pass arrays through. The devices wait for each other;
-// the hosts do that for them only where ranks take turns on a device.
+// Collectives among the GPUs of a node, through buffers in which their kernels synchronize and exchange arrays. The
+// devices wait for each other; the hosts run the barriers only where ranks time-share a device.
 #pragma once
 #include <functional>
 #include <memory>
@@ -25,34 +25,36 @@ class DeviceBounce final : public SharedDevices {
         watch_(node.peers(), stream.device(), *memories_) {}
 
   int rank() const { return node_.rank(); }
-  // At the start of an operation, by all ranks. devices: of all, if they have told each other. captured: by any rank.
+  // Begins an operation; all ranks call it. `devices` has every rank's device, and `captured` says whether any rank is
+  // capturing a CUDA graph.
   void begin(const std::vector<Device>& devices, bool captured, Deadline deadline);
   void begin(Deadline deadline) override;
 
-  // What a kernel needs to work together with those of the other ranks, on arrays that they reach where they are; or
-  // on short ones, of which each rank shows its own at first. `inputs` gets where they then are, by rank.
+  // Returns what a kernel needs to work with those of the other ranks on arrays that they reach in place. show() does
+  // the same for short arrays, which each rank first copies to its stage, and fills `inputs` with those addresses by
+  // rank.
   DeviceExchange exchange(Deadline deadline) const;
   DeviceExchange show(ConstBuffer own, std::vector<const std::byte*>& inputs, Deadline deadline) const;
   static constexpr size_t kMostShown = NodeMemory::kHalfStage;
-  // Without peer access every rank would read all shown arrays over its bus, its own too.
+  // Returns the longest array for show(). It is less without peer access, where each rank reads all over its bus.
   size_t most_shown() const { return memory_->is_in_host() ? 16 << 10 : kMostShown; }
 
-  // Calls `launch` with the exchange, or with an empty one if the hosts do what it asks for.
+  // Calls `launch` with the exchange, or with an empty one if the hosts do the copying and the barriers.
   void run(const DeviceExchange& exchange, Deadline deadline, const std::function<void(const DeviceExchange&)>& launch);
   void run(const DeviceRouting& routing, Deadline deadline) override;
 
-  // For kernels that use the inboxes themselves, which they cannot while the hosts run the barriers.
+  // Whether the hosts run the barriers, in which case kernels cannot use the inboxes themselves.
   bool hosts_wait() const { return hosts_wait_; }
   std::byte* inbox(int rank) const { return memory_->inbox(rank); }
   // Counts the bytes that the routing sends to peers.
   void account(const DeviceRouting& routing);
 
-  // At the end of an operation: until the stream has come here, somebody looks whether its peers are still there. After
-  // one that was captured into a graph, from now on: nobody knows when the graph is launched.
+  // Ends an operation by monitoring the peers until the stream has finished it. After graph capture, they are monitored
+  // for good, since the graph may be launched at any time.
   void watch(Deadline deadline, bool captured) {
     if (memory_) captured ? watch_.stay() : watch_.begin(stream_, deadline);
   }
-  // In its place, if the operation has raised.
+  // Stops the monitoring, in place of watch(), if the operation has raised.
   void disarm() { watch_.disarm(); }
 
  private:
@@ -62,9 +64,9 @@ class DeviceBounce final : public SharedDevices {
   Transport& node_;
   DeviceStream& stream_;
   const std::shared_ptr<NodeMemories> memories_;
-  NodeMemory* memory_ = nullptr;  // of the operation
-  bool hosts_wait_ = false;       // in the operation
-  bool captured_ = false;         // by some rank
+  NodeMemory* memory_ = nullptr;  // that of the current operation
+  bool hosts_wait_ = false;       // in the current operation
+  bool captured_ = false;         // Some rank is capturing a graph.
   LaunchOrder order_;
   DeviceWatch watch_;
 };

@@ -7,11 +7,11 @@
 namespace pycoll {
 namespace {
 
-// Libraries send short messages at once and long ones in other ways.
+// The message sizes to test, since libraries use different protocols for short and long messages.
 constexpr size_t kTried[] = {8, 40 << 10, 3 << 20};
 constexpr size_t kLongestTried = kTried[std::size(kTried) - 1];
 
-// Around the ring: each rank's pattern must come to the next. memory: room for two of the longest messages.
+// Tests that each rank's pattern reaches the next rank in a ring. `memory` holds the sent and the received message.
 bool travels(Transport& transport, Trial& trial, DeviceStream& stream, Bytes memory, Deadline deadline) {
   const int rank = transport.rank(), size = transport.size(), next = (rank + 1) % size, prev = (rank + size - 1) % size;
   const Bytes out = memory.first(memory.size() / 2), in = memory.last(out.size());

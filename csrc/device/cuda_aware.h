@@ -1,15 +1,14 @@
-// Whether a transport takes a device's memory itself, as a CUDA-aware MPI does. What its library says of itself is not
-// enough: it may be wrong, or true of some links alone.
+// Tests whether a transport accepts device memory, as a CUDA-aware MPI does. The library's own claim is not enough: it
+// may be wrong, or true of some links only.
 #pragma once
 #include "core/device_stream.h"
 #include "transport/transport.h"
 
 namespace pycoll {
 
-// Collective, by ranks that are in step and have nothing under way. Where it is claimed and nobody has tried yet, every
-// rank's device sends messages to the next one's, and what comes there is compared. From then on
-// transport.takes(device) tells, alike on all ranks: it is false if a message was wrong, failed or did not come. It is
-// not tried where nobody claims it: some libraries end the process with a fault.
+// Verifies an untested claim of CUDA support by sending device messages around a ring. All ranks call it together, with
+// nothing in flight. Afterwards transport.takes(device) is the same on all, and false if a message was wrong, failed or
+// did not arrive. Without a claim nothing is tried, since some libraries would crash.
 void try_device_memory(Transport& transport, DeviceStream& stream, Deadline deadline);
 
 }  // namespace pycoll

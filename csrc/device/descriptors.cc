@@ -21,7 +21,7 @@ struct Address {
   sockaddr_un name{};
   socklen_t bytes;
 
-  // Abstract: it begins with a zero, is in no folder, and goes with the socket.
+  // Builds an abstract socket address, which begins with a zero byte, has no file, and disappears with the socket.
   explicit Address(const InboxName& inbox) {
     const std::string text = concat("pycoll.", inbox.process, ".", inbox.number);
     name.sun_family = AF_UNIX;
@@ -31,7 +31,7 @@ struct Address {
   const sockaddr* get() const { return reinterpret_cast<const sockaddr*>(&name); }
 };
 
-// The sender's name, and room beside it for a descriptor and for the credentials that the kernel adds.
+// A datagram with the sender's name, and room for a descriptor and for the credentials that the kernel adds.
 struct Letter {
   InboxName from;
   iovec text{&from, sizeof from};
@@ -62,7 +62,7 @@ DescriptorInbox::~DescriptorInbox() {
   if (socket_ >= 0) close(socket_);
 }
 
-// False if the peer's inbox is full.
+// Sends a descriptor. Returns false if the peer's inbox is full.
 bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
   const Address address(to);
   Letter letter;
@@ -78,7 +78,7 @@ bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
   return false;
 }
 
-// -1 if there is none. Every user may write to an abstract socket, so the kernel's word on the sender decides.
+// Returns a received descriptor, or -1. Any user may write to an abstract socket, so the sender's uid is checked.
 int DescriptorInbox::receive(InboxName& from) const {
   Letter letter;
   const ssize_t bytes = recvmsg(socket_, &letter.header, MSG_CMSG_CLOEXEC);

@@ -1,5 +1,5 @@
-// File descriptors on their way between processes. A process of another container is no debugger of this one, and need
-// not see it in /proc: what passes them on is a socket. It takes them only from processes of the same user.
+// Passes file descriptors between processes of the same user over a Unix socket. That also works between containers,
+// where a process has no ptrace rights over another and may not see it in /proc.
 #pragma once
 #include <cstdint>
 #include <vector>
@@ -8,7 +8,7 @@
 
 namespace pycoll {
 
-// Who gets descriptors: a process, and the number of its inbox. In a form that can be sent.
+// The address of a DescriptorInbox, in a form that can be sent: a process and the number of its inbox.
 struct InboxName {
   int64_t process = 0;
   uint64_t number = 0;
@@ -23,8 +23,8 @@ class DescriptorInbox {
   DescriptorInbox& operator=(const DescriptorInbox&) = delete;
 
   InboxName name() const { return name_; }
-  // Every peer calls this alike. Gives them `own`, and returns theirs in the order of `peers`, each to be closed by the
-  // caller. Raises DeviceError, in a container that has its network for itself, too.
+  // Sends `own` to all peers, which make the same call, and returns their descriptors in the order of `peers`. The
+  // caller closes them. Raises DeviceError, also in a container with its own network namespace.
   std::vector<int> exchange(const std::vector<InboxName>& peers, int own, Deadline deadline);
 
  private:

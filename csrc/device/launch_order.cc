@@ -17,14 +17,14 @@
 namespace pycoll {
 namespace {
 
-constexpr std::chrono::milliseconds kTurnLook{20};  // between two looks at signals, peers and the deadline
+constexpr std::chrono::milliseconds kTurnLook{20};  // between two checks of signals, peers and the deadline
 
-// What the process knows of one device.
+// The process's pending launches on one device.
 struct LaunchQueue {
   std::mutex mutex;
   std::condition_variable changed;
   uint64_t clock = 0;                        // No stamp that the process has seen is later.
-  std::multiset<LaunchOrder::Stamp> stamps;  // of what is not launched yet; ranks that are threads have equal ones
+  std::multiset<LaunchOrder::Stamp> stamps;  // pending launches; ranks that are threads have equal stamps
   std::atomic<pid_t> loaded_by{0};           // the process that has loaded the kernels
 };
 

@@ -18,20 +18,20 @@
 
 namespace pycoll {
 
-// One communicator's part in it.
+// One communicator's handle on the launch order.
 class LaunchOrder {
  public:
   struct Stamp {
     uint64_t time, proposer;
     auto operator<=>(const Stamp&) const = default;
   };
-  // Returns the largest of the stamps that the ranks pass.
+  // A function that returns the largest of the stamps that the ranks pass.
   using Largest = std::function<Stamp(Stamp)>;
 
   LaunchOrder(Device device, Peers& peers);
 
-  // Calls `launch` in the operation's turn, which passes on however this ends. All ranks call it straight after they
-  // have met, with no CUDA call in between: that could block, and a stamp that is not agreed holds up later ones.
+  // Calls `launch` in the operation's turn, which passes on however this ends. All ranks call it straight after a
+  // barrier, with no CUDA call in between: that could block, and a stamp that is not agreed holds up later ones.
   void in_turn(const Largest& largest, Deadline deadline, const std::function<void()>& launch);
 
  private:
@@ -40,8 +40,8 @@ class LaunchOrder {
   const uint64_t proposer_;  // random, so that no two operations have the same stamp
 };
 
-// Loads pycoll's kernels onto the calling thread's device, once. To be called before any kernel waits for other ranks:
-// CUDA loads a kernel at its first launch otherwise, and blocks the whole process until those that run have ended.
+// Loads pycoll's kernels onto the calling thread's device, once. Call it before any kernel waits for other ranks: CUDA
+// loads a kernel at its first launch otherwise, and blocks the whole process until those that run have ended.
 void preload_kernels(Device device);
 
 }  // namespace pycoll

@@ -18,14 +18,14 @@ namespace {
 
 using Result = Nccl::Result;
 
-constexpr double kGroupLook = 0.02;  // seconds between two looks around
-constexpr int kYields = 1000;        // before the thread rests between two looks at NCCL
-constexpr double kEndWithin = 2;     // seconds that NCCL gets to end well
-constexpr double kDying = 0.5;       // that a peer gets to be seen dying, after an error of NCCL's
+constexpr double kGroupLook = 0.02;  // seconds between two checks for failures
+constexpr int kYields = 1000;        // polls of NCCL before the thread begins to sleep
+constexpr double kEndWithin = 2;     // seconds that NCCL gets to finalize
+constexpr double kDying = 0.5;       // seconds to wait for a peer's death to show after an NCCL error
 
 constexpr size_t kSumTried = 1 << 20;  // bytes
 
-// What a rank brings, and what rank 0 makes of all.
+// Each rank sends an Offer to rank 0, which answers with a Verdict.
 struct Offer {
   int32_t version;  // 0: it has no NCCL
   char device[32];
@@ -33,7 +33,7 @@ struct Offer {
 };
 struct Verdict {
   Nccl::UniqueId id;
-  char refusal[1024];  // empty: they go together
+  char refusal[1024];  // empty if the ranks are compatible
 };
 
 template <class Record>
@@ -46,7 +46,7 @@ void put(char (&field)[N], const std::string& text) {
   field[text.copy(field, N - 1)] = 0;
 }
 
-// Why NCCL would refuse these ranks, or wait for ever; "" if it takes them.
+// Returns why NCCL would refuse these ranks or hang, or "" if it accepts them.
 std::string refusal_of(const std::vector<Offer>& offers, const Peers& peers) {
   for (int rank = 0; rank < peers.size(); ++rank) {
     const Offer& offer = offers[size_t(rank)];
@@ -89,15 +89,15 @@ NcclGroup::NcclGroup(Transport& host, Peers& near, DeviceStream& stream, Deadlin
   watch_ = std::make_unique<DeviceWatch>(near, stream.device(), *this);
 }
 
-// Many ranks take a long time for it.
+// Initializes the communicator, which takes long with many ranks.
 void NcclGroup::connect(Trial& trial, const Nccl::UniqueId& id) {
   Nccl::Config config;
   const Result result = nccl_->comm_init(&comm_, host_.size(), id, host_.rank(), &config);
   trial.await_patiently([&] { return has_ended(result); }, "the start of NCCL");
 }
 
-// The short patience begins when every rank's stream has nothing but the sum left to do. Before that NCCL may connect
-// to its peers, which it does in the first operation.
+// Tests an allreduce. The short timeout begins when every rank's stream has only the sum left to do, since NCCL
+// connects to its peers in the first operation.
 void NcclGroup::try_sum(Trial& trial, Deadline deadline) {
   const auto ranks = size_t(host_.size());
   Scratch scratch(&stream_);
@@ -119,7 +119,7 @@ void NcclGroup::try_sum(Trial& trial, Deadline deadline) {
                     download(x, kSumTried, stream_, deadline) == pattern_of(ranks * (ranks + 1) / 2, kSumTried),
                     "it gave a wrong sum");
   });
-  if (!trial.failure().empty()) abort();  // before the memory is released behind a kernel that may never end
+  if (!trial.failure().empty()) abort();  // The memory must not be released behind a kernel that may never end.
 }
 
 // Whether NCCL is done with a call that returned `result`. Raises DeviceError if it has failed.
@@ -129,7 +129,7 @@ bool NcclGroup::has_ended(Result result) {
   return result == Result::success;
 }
 
-// Ranks show each other what they have, before any of them waits in NCCL.
+// Compares the ranks' versions and devices before any waits in NCCL, and returns the communicator's id.
 Nccl::UniqueId NcclGroup::agree(Deadline deadline, std::string_view operation) {
   Offer own{};
   std::string why;
@@ -170,7 +170,7 @@ NcclGroup::~NcclGroup() {
 
 void NcclGroup::run(const Call& call, Deadline deadline, std::string_view operation) {
   watch_->arm(deadline);
-  Result result = Result::in_progress;  // where the communicator is gone, its state says why
+  Result result = Result::in_progress;  // If the communicator is gone, state() raises the reason.
   {
     const std::lock_guard lock(mutex_);
     if (comm_) result = call(*nccl_, comm_);
@@ -181,7 +181,7 @@ void NcclGroup::run(const Call& call, Deadline deadline, std::string_view operat
 }
 
 // Waits until NCCL is done with a call that returned `result`, whatever its device does then. If that fails, what the
-// call may have enqueued waits for nobody.
+// call may have enqueued is aborted.
 void NcclGroup::wait(Result result, Deadline deadline, std::string_view operation) try {
   const auto done = [&] {
     if (result == Result::in_progress) result = state();
@@ -216,7 +216,7 @@ std::vector<int> NcclGroup::others() const {
   return ranks;
 }
 
-// Of the last call. Raises what the group has failed of if the communicator is gone for that.
+// Returns the state of the last call. If the communicator was aborted, it raises the group's failure.
 Result NcclGroup::state() {
   const std::lock_guard lock(mutex_);
   if (!comm_) {

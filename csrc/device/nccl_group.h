@@ -1,5 +1,5 @@
-// NCCL's communicator of the ranks of a group, each with one device. What NCCL does with other ranks is not waited for
-// inside its calls: they return, and their state is looked at until they are done, a peer is gone, or the time is over.
+// A group's NCCL communicator, with one device per rank. NCCL's calls are nonblocking, and their state is polled until
+// they are done, a peer is gone, or the deadline passes.
 #pragma once
 #include <functional>
 #include <memory>
@@ -19,23 +19,24 @@ namespace pycoll {
 
 class Trial;
 
-// All ranks of a group raise it together, with their streams free and their arrays untouched. The log has said why.
+// The error that NCCL cannot be used. All ranks raise it together, with their streams free and their arrays untouched,
+// after the log has said why.
 struct NcclUnusable : Error {
   using Error::Error;
 };
 
 class NcclGroup final : public DeviceWait {
  public:
-  // Collective over `host`, which carries the host's memory. Raises InvalidArgument, the same sentence on all ranks,
-  // where one of them has no NCCL or another version, and where two have one device; NcclUnusable where it fails its
-  // trial, or a rank's setting forbids it. `near`: those who see each other's processes.
+  // Creates the communicator; all ranks of `host`, the transport for host memory, call it. Raises InvalidArgument, with
+  // the same text on all ranks, if one has no NCCL or another version, or two share a device. Raises NcclUnusable if
+  // NCCL fails its trial, or a rank's setting forbids it. `near` holds the ranks that see each other's processes.
   NcclGroup(Transport& host, Peers& near, DeviceStream& stream, Deadline deadline, std::string_view operation);
   ~NcclGroup() override;
 
-  // Enqueues on the stream what the call says. Until the device has done it, somebody looks after it.
+  // A function that enqueues an NCCL operation. run() calls it, and monitors the peers until the device has finished.
   using Call = std::function<Nccl::Result(const Nccl&, Nccl::Comm)>;
   void run(const Call& call, Deadline deadline, std::string_view operation);
-  // After a failure: the device waits for nobody any more.
+  // Ends the device's waits after a failure.
   void abandon();
 
   void look() override;
@@ -55,10 +56,10 @@ class NcclGroup final : public DeviceWait {
   Peers& near_;
   DeviceStream& stream_;
   const Nccl* nccl_ = nullptr;
-  DeviceEvent end_;  // of the last operation
+  DeviceEvent end_;  // the end of the last operation
   std::mutex mutex_;
   Nccl::Comm comm_ = nullptr;        // null once it was aborted
-  std::optional<Deadline> failing_;  // a peer's death is an error of NCCL's, too: whoever sees it gets to say so first
+  std::optional<Deadline> failing_;  // Until then, an NCCL error may turn out to be a peer's death.
   std::unique_ptr<DeviceWatch> watch_;
 };
 

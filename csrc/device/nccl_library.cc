@@ -11,11 +11,11 @@ namespace pycoll {
 namespace {
 
 constexpr const char* kName = "libnccl.so.2";
-constexpr int kLeast = 21400;  // the first whose communicators are made without blocking
+constexpr int kLeast = 21400;  // the first version with nonblocking communicators
 
 std::function<std::vector<std::string>()> the_finder;
 
-// Of two copies in one process each would have threads and memory of its own: torch's, or CuPy's, comes first.
+// Opens the library. A copy that torch or CuPy has loaded is preferred, since each copy has its own threads and memory.
 void* open() {
   if (const char* const named = std::getenv("PYCOLL_NCCL"); named && *named) {
     const char* const home = std::getenv("HOME");
@@ -30,7 +30,7 @@ void* open() {
 
 struct Found {
   Nccl nccl{};
-  std::string why;  // it cannot be used
+  std::string why;  // why it cannot be used
 };
 
 Found find() {

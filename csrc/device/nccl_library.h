@@ -1,5 +1,5 @@
-// What pycoll uses of NCCL, found in a library of the machine when the first operation wants it. Types and values are
-// those that NCCL documents (nccl.h), so that pycoll is compiled without it.
+// The part of NCCL's API that pycoll uses, loaded at the first operation that needs it. Types and values follow nccl.h,
+// so that pycoll is compiled without it.
 #pragma once
 #include <climits>
 #include <cstddef>
@@ -20,7 +20,7 @@ struct Nccl {
   struct UniqueId {
     char bytes[128];
   };
-  // The fields of version 2.14; a later library gives those that follow their defaults.
+  // ncclConfig_t as of version 2.14. A later library uses defaults for its newer fields.
   struct Config {
     size_t size = sizeof(Config);
     unsigned magic = 0xcafebeef, version = 21400;
@@ -40,7 +40,7 @@ struct Nccl {
   Result (*group_end)();
   Result (*allreduce)(const void* in, void* out, size_t count, Type type, Op op, Comm comm, Stream stream);
   Result (*reduce)(const void* in, void* out, size_t count, Type type, Op op, int root, Comm comm, Stream stream);
-  // count: of a rank's chunk; of allgather as well.
+  // Here and in allgather, `count` is that of one rank's chunk.
   Result (*reduce_scatter)(const void* in, void* out, size_t count, Type type, Op op, Comm comm, Stream stream);
   Result (*allgather)(const void* in, void* out, size_t count, Type type, Comm comm, Stream stream);
   Result (*broadcast)(const void* in, void* out, size_t count, Type type, int root, Comm comm, Stream stream);
@@ -48,11 +48,11 @@ struct Nccl {
   int version = 0;
 };
 
-// NCCL's number 22304 as "2.23.4".
+// Formats a version number, such as 22304 as "2.23.4".
 std::string version_name(int version);
-// Null where there is none that can be used; `why` is then "has none (...)", or what is wrong with it.
+// Loads NCCL, or returns null and sets `why` to "has none (...)" or to what is wrong with the library.
 const Nccl* find_nccl(std::string& why);
-// Says which files may be the library; asked once.
+// Sets the function that lists candidate files for the library. It is called once.
 void set_nccl_finder(std::function<std::vector<std::string>()> finder);
 
 }  // namespace pycoll

@@ -16,14 +16,14 @@
 namespace pycoll {
 namespace {
 
-// A part: the rank's row of cells, its stage, its inbox. In device memory, the outboxes of its messages follow.
+// A rank's part holds its row of cells, its stage and its inbox. In device memory, its outboxes follow.
 constexpr size_t kPage = 4096;
 constexpr size_t kStageAt = kPage, kInboxAt = kStageAt + 2 * NodeMemory::kHalfStage;
 constexpr size_t kPartBytes = kInboxAt + DevicePipeline::kInboxBytes;
 constexpr size_t kOutboxBytes = 8 << 20;
 static_assert(DeviceMeeting::kMostRanks * sizeof(uint64_t) <= kPage);
 
-// What every rank says, by rank.
+// Allgathers one value from each rank.
 template <class Word>
 std::vector<Word> gather(Net& net, const Word& own) {
   std::vector<Word> all(size_t(net.size()), own);
@@ -55,13 +55,13 @@ std::shared_ptr<Segment> share_segment(Net& net, size_t bytes) {
 }  // namespace
 
 struct NodeMemory::Life {
-  uint64_t gave_up;  // written by the rank's devices, too
-  uint64_t closed;   // it has the others' memory open no more
+  uint64_t gave_up;  // also written by the rank's kernels
+  uint64_t closed;   // The rank has unmapped the others' memory.
 };
 
 namespace {
 
-// A device's memory must not go before all others have closed it: until then it is kept here.
+// Keeps device memory alive until all other ranks have closed it.
 class Leftovers {
  public:
   void add(std::unique_ptr<PeerMemory> memory, std::function<bool()> closed) {
@@ -80,14 +80,14 @@ class Leftovers {
  private:
   struct Leftover {
     std::unique_ptr<PeerMemory> memory;
-    std::function<bool()> closed;  // by all
+    std::function<bool()> closed;  // whether all ranks have closed it
   };
   std::mutex mutex_;
   std::list<Leftover> all_;
 };
 
 Leftovers& leftovers() {
-  static auto& all = *new Leftovers;  // the device may be gone before static objects are
+  static auto& all = *new Leftovers;  // It is never destroyed, since the device may be gone by then.
   return all;
 }
 
@@ -96,7 +96,7 @@ Leftovers& leftovers() {
 NodeMemory::NodeMemory(Transport& node, Device device, Deadline deadline)
     : rank_(node.rank()), ranks_(node.size()), tickets_(device, 2 * sizeof(uint32_t)) {
   leftovers().release();
-  device_runtime().load_kernels();  // A device that has none says so now, and fails no trial.
+  device_runtime().load_kernels();  // An unsupported device raises here instead of failing a trial.
   divide_devices(node, device, deadline);
   Net net(node, deadline);
   reach_peers(net, device);
@@ -124,14 +124,14 @@ void NodeMemory::divide_devices(Transport& node, Device device, Deadline deadlin
   blocks_ = std::clamp(device_runtime().multiprocessors(device) / sharing, 1u, DeviceMeeting::kMostBlocks);
 }
 
-// By the first way that passes its trial. Without one, own_ stays null.
+// Sets up peer access by the first method that passes its trial. Without one, own_ stays null.
 void NodeMemory::reach_peers(Net& net, Device device) {
   constexpr std::string_view kSlower = "collectives between the GPUs of this machine go through host memory";
   if (Trial setting(net); !setting.is_allowed()) return setting.log_failure(kSlower);
   std::vector<int> names;
   for (int rank = 0; rank < ranks_; ++rank) names.push_back(net.world_rank(rank));
   std::string failures;
-  bool broken = false;  // A way that is only refused is no fault of the machine: containers refuse handles.
+  bool broken = false;  // A method that is merely refused is no fault: containers refuse handles.
   for (const PeerMemory::Way way : PeerMemory::kWays) {
     Trial trial(net);
     if (open_parts(net, trial, device, way)) {
@@ -143,7 +143,7 @@ void NodeMemory::reach_peers(Net& net, Device device) {
     }
     failures += concat(way == PeerMemory::Way::handle ? "; by handles: " : "; as files: ", trial.failure());
     if (own_) own_->close();
-    barrier(net);  // all have
+    barrier(net);  // All ranks have closed it.
     if (own_) own_->withdraw();
     own_ = nullptr;
   }
@@ -186,7 +186,7 @@ NodeMemory::Life& NodeMemory::life(int rank) const {
 }
 
 DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
-  constexpr double kLonger = 1, kMost = 1e9;  // seconds: who looks after the device knows more, and is to be first
+  constexpr double kLonger = 1, kMost = 1e9;  // seconds; the host's watchdog knows more, and should fire first
   DeviceMeeting meeting;
   for (int rank = 0; rank < ranks_; ++rank) meeting.cells[rank] = reinterpret_cast<uint64_t*>(parts_[size_t(rank)]);
   meeting.tickets = reinterpret_cast<uint32_t*>(tickets_.own());
@@ -212,7 +212,7 @@ Bytes NodeMemory::outbox(int from, int to) const {
 void NodeMemory::give_up() {
   std::atomic_ref(life(rank_).gave_up).fetch_or(2, std::memory_order_release);
 }
-// A kernel that runs out of patience writes 1, and spoils its peers' results too. A host also gives up when it closes.
+// A kernel that times out sets bit 0, and spoils its peers' results too. A host also gives up when it closes.
 bool NodeMemory::gave_up() const {
   for (int rank = 0; rank < ranks_; ++rank)
     if (std::atomic_ref(life(rank).gave_up).load(std::memory_order_acquire) & 1) return true;
@@ -248,7 +248,7 @@ void NodeMemories::clear() {
   }
 }
 
-// In a graph a kernel knows the deadline, and nobody else does.
+// In a graph, only the kernel knows the deadline.
 void NodeMemories::look() {
   const std::lock_guard lock(mutex_);
   for (const auto& [devices, memory] : all_)

@@ -10,15 +10,15 @@
 namespace pycoll {
 namespace {
 
-constexpr double kEmptyWithin = 60;  // seconds that zeros may take
-constexpr double kPassing = 20;      // that descriptors may
+constexpr double kEmptyWithin = 60;  // seconds that zeroing may take
+constexpr double kPassing = 20;      // seconds that passing descriptors may take
 
 }  // namespace
 
 struct PeerMemory::Offer {
   int64_t process;
   uint64_t address;              // in that process, whose other threads may be ranks too
-  DeviceRuntime::Handle handle;  // of a file: the name of the process's inbox
+  DeviceRuntime::Handle handle;  // with Way::file, the name of the process's inbox
 
   void put(const InboxName& inbox) { std::memcpy(handle.data(), &inbox, sizeof inbox); }
   InboxName inbox() const {
@@ -65,7 +65,7 @@ std::string PeerMemory::offer() {
   if (way_ == Way::file) {
     offer.put(inbox_.emplace().name());
   } else {
-    shared_ = true;  // a file's memory may go: it stays for those who have it
+    shared_ = true;  // Only handles need this, since a file's memory stays while it is mapped.
     offer.handle = device_runtime().share(own_);
   }
   return {reinterpret_cast<const char*>(&offer), sizeof offer};
@@ -95,7 +95,7 @@ void PeerMemory::open(const std::vector<std::string>& offers) {
   parts_ = std::move(parts);
 }
 
-// Those of other processes, in rank order.
+// Maps the parts of other processes, in rank order.
 void PeerMemory::open_files(const std::vector<Offer>& offers) {
   std::vector<InboxName> others;
   for (const Offer& offer : offers)

@@ -1,4 +1,4 @@
-// Memory of devices that the ranks of a node can all reach: a part of each rank's, mapped by the others.
+// Device memory that all ranks of a node can reach: each allocates a part, which the others map.
 #pragma once
 #include <memory>
 #include <optional>
@@ -12,11 +12,11 @@ namespace pycoll {
 
 class PeerMemory {
  public:
-  // How other processes come to it: by a handle of CUDA's, or, where the driver lets them open none, by a file.
+  // How a part is shared: by a CUDA IPC handle or, where the driver refuses those, by a file descriptor.
   enum class Way { handle, file };
   static constexpr Way kWays[] = {Way::handle, Way::file};
 
-  // This rank's part, of zeros.
+  // Allocates this rank's part, filled with zeros.
   PeerMemory(Device device, size_t bytes, Way way = Way::handle);
   ~PeerMemory();
   PeerMemory(const PeerMemory&) = delete;
@@ -26,17 +26,17 @@ class PeerMemory {
   size_t bytes() const { return bytes_; }
   std::byte* own() const { return own_; }
 
-  // What the others need to open it, kOfferBytes bytes; raises DeviceError where it cannot be shared.
+  // Returns the kOfferBytes bytes that others need to open the part. Raises DeviceError if it cannot be shared.
   std::string offer();
   static constexpr size_t kOfferBytes = 2 * sizeof(uint64_t) + sizeof(DeviceRuntime::Handle);
-  // offers: of all ranks, in rank order, who call this alike. Raises DeviceError if one cannot be opened.
+  // Maps the parts of all ranks, given their offers in rank order. All ranks call it. Raises DeviceError on failure.
   void open(const std::vector<std::string>& offers);
-  // Of each rank, where this one reaches it; empty before open() and after close().
+  // Returns the address of each rank's part. It is empty before open() and after close().
   const std::vector<std::byte*>& parts() const { return parts_; }
   void close();
-  // Once all others have closed it. Memory that others may have open is left to the end of the process.
+  // Frees this rank's part, once all others have closed it. Otherwise it stays until the process ends.
   void release();
-  // As well; it then goes with this object.
+  // Declares that all others have closed the part, so that the destructor frees it.
   void withdraw() { shared_ = false; }
 
  private:
@@ -47,8 +47,8 @@ class PeerMemory {
   const size_t bytes_;
   const Way way_;
   std::byte* own_ = nullptr;
-  int descriptor_ = -1;                   // of a file
-  std::optional<DescriptorInbox> inbox_;  // for those of the others
+  int descriptor_ = -1;                   // the part's descriptor, with Way::file
+  std::optional<DescriptorInbox> inbox_;  // receives the descriptors of the other parts
   bool shared_ = false;                   // others may have it open
   std::vector<std::byte*> parts_, opened_;
 };

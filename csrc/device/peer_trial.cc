@@ -35,7 +35,7 @@ void PeerTrial::prepare() {
   upload(slot(rank_, shown, 0), all, stream, deadline_);
 }
 
-// By kernels, as collectives do it: the driver may take a copy through the host where peers do not reach each other.
+// Kernels do the copies, as in collectives. The driver might route a memcpy through the host where peer access fails.
 void PeerTrial::transfer() {
   const OnDevice on(memory_.device());
   DeviceStream stream(memory_.device());

@@ -1,4 +1,4 @@
-// Whether kernels really write to the memory that peers have shared, and read from it. No kernel waits for another
+// Tests whether kernels really write to and read from the memory that peers have shared. No kernel waits for another
 // rank's, so lost writes show at once, and a busy machine or GPU cannot make the trial fail.
 #pragma once
 #include <vector>
@@ -10,14 +10,14 @@ namespace pycoll {
 
 class PeerTrial {
  public:
-  // So many bytes at the start of each rank's part are used.
+  // Returns how many bytes at the start of each rank's part the trial uses.
   static size_t bytes_for(size_t ranks);
 
-  // memory: open on all ranks. names: what messages call them. rank: this one's place among them.
+  // Sets up a trial of `memory`, which all ranks have opened. `names` are their world ranks, and `rank` indexes them.
   PeerTrial(const PeerMemory& memory, std::vector<int> names, int rank, Deadline deadline);
 
-  // The steps, in this order. All ranks are done with one before any begins the next, or uses the memory, which is of
-  // zeros again after the last. Each raises DeviceError if the way does not work.
+  // These are the trial's steps, in order. All ranks finish one before any begins the next or uses the memory, which
+  // the last step zeroes again. Each raises DeviceError if peer access does not work.
   void prepare();
   void transfer();
   void verify();

@@ -18,7 +18,7 @@ cudaStream_t of(DeviceRuntime::Stream stream) {
   return static_cast<cudaStream_t>(stream);
 }
 
-// What the runtime does not say: whether this process has a context on a device. It takes hundreds of megabytes there.
+// The driver call that tells whether this process has a context on a device, which takes hundreds of megabytes there.
 using GetState = int (*)(int device, unsigned* flags, int* active);  // cuDevicePrimaryCtxGetState
 
 bool has_context(Device device) {
@@ -45,7 +45,7 @@ class CudaRuntime final : public DeviceRuntime {
     PYCOLL_CUDA(cudaSetDevice(device.cuda));
     return used ? before : Device{};
   }
-  // To ask makes a context on the current device where there is none.
+  // The query creates a context on the current device if there is none, so it is made on a device that is in use.
   Device owner(const std::byte* memory) override {
     if (!memory) return current();
     const Device asked = any_used();
@@ -73,7 +73,7 @@ class CudaRuntime final : public DeviceRuntime {
     PYCOLL_CUDA(cudaDeviceGetAttribute(&count, cudaDevAttrMultiProcessorCount, device.cuda));
     return uint32_t(count);
   }
-  // Before CUDA 12.3 the question is refused. To say no is always safe.
+  // CUDA before 12.3 refuses the query. Answering no is always safe.
   bool has_mps(Device device) override {
     constexpr auto kMpsEnabled = cudaDeviceAttr(133);  // cudaDevAttrMpsEnabled
     int enabled = 0;
@@ -83,7 +83,7 @@ class CudaRuntime final : public DeviceRuntime {
 
   void load_kernels() override { kernels::cuda::load_kernels(); }
 
-  // Work of collectives is to begin before what was enqueued for later: others wait for it.
+  // The stream has the highest priority, since other ranks wait for its work.
   Stream create_stream() override {
     int least, greatest;
     PYCOLL_CUDA(cudaDeviceGetStreamPriorityRange(&least, &greatest));
@@ -108,7 +108,7 @@ class CudaRuntime final : public DeviceRuntime {
   bool reached(Event event) override {
     const cudaError_t state = cudaEventQuery(static_cast<cudaEvent_t>(event));
     if (state == cudaErrorNotReady) {
-      cudaGetLastError();  // or the next launch is blamed for it
+      cudaGetLastError();  // Otherwise the next launch would report it.
       return false;
     }
     kernels::cuda::check(state, "cudaEventQuery");
@@ -118,7 +118,7 @@ class CudaRuntime final : public DeviceRuntime {
   std::byte* allocate(size_t bytes, Stream stream) override { return kernels::cuda::allocate(bytes, stream); }
   void release(std::byte* memory, Stream stream) noexcept override { kernels::cuda::release(memory, stream); }
   void trim_pool() override { kernels::cuda::trim_pool(); }
-  // Not of a pool: the driver shares only what cudaMalloc gave.
+  // This bypasses the pool, since the driver shares only memory from cudaMalloc.
   std::byte* allocate_shared(size_t bytes) override {
     void* memory;
     PYCOLL_CUDA(cudaMalloc(&memory, bytes));
@@ -140,7 +140,7 @@ class CudaRuntime final : public DeviceRuntime {
   File allocate_file(size_t bytes) override { return virtual_memory::allocate(bytes); }
   std::byte* map_file(int descriptor, size_t bytes) override { return virtual_memory::map(descriptor, bytes); }
   void unmap_file(std::byte* memory, size_t bytes) noexcept override { virtual_memory::unmap(memory, bytes); }
-  // Also memory that other processes have pinned.
+  // This also works on memory that other processes have pinned.
   std::byte* pin(std::byte* memory, size_t bytes) override {
     PYCOLL_CUDA(cudaHostRegister(memory, bytes, cudaHostRegisterPortable | cudaHostRegisterMapped));
     void* mapped = nullptr;

@@ -1,4 +1,4 @@
-// What the core needs of CUDA, by CUDA. No CUDA types here.
+// The CUDA implementation of DeviceRuntime. No CUDA types here.
 #pragma once
 #include "core/device_runtime.h"
 

@@ -1,4 +1,4 @@
-// Memory for segments on their way. It is reused, since pinning or allocating a page takes longer than copying it.
+// A pool of staging buffers for segments. Pinning or allocating a page takes longer than copying it.
 #pragma once
 #include <map>
 #include <memory>
@@ -10,7 +10,7 @@ namespace pycoll {
 
 class SegmentPool {
  public:
-  // Device memory comes from cudaMalloc, since many MPIs fail on that of CUDA's pools.
+  // The kind of memory. Device memory comes from cudaMalloc, since many MPIs fail on that of CUDA's pools.
   enum class Memory { pinned, device };
 
   explicit SegmentPool(Memory kind = Memory::pinned) : kind_(kind) {}
@@ -18,23 +18,23 @@ class SegmentPool {
   SegmentPool(const SegmentPool&) = delete;
   SegmentPool& operator=(const SegmentPool&) = delete;
 
-  // Memory for `bytes` bytes until it is given back.
+  // Returns a buffer of at least `bytes` bytes, to be passed to give_back() later.
   std::byte* take(size_t bytes);
   void give_back(std::byte* memory, size_t bytes);
-  // After an operation. How many segments it holds at once depends on timing, so this provides for all that it took, up
-  // to a limit, and its repetitions allocate nothing.
+  // Grows the pool after an operation, up to a limit, to hold all the segments that it took. How many it holds at once
+  // depends on timing, and this way its repetitions allocate nothing.
   void top_up();
-  // Frees all that is not taken.
+  // Frees all buffers that are not in use.
   void trim();
-  // The memory is never reused or freed, because somebody else may still access it.
+  // Forgets a buffer without freeing it, because somebody else may still access it.
   void leak(std::byte* memory) { all_.erase(memory); }
-  // Bytes that are taken now.
+  // Returns the bytes in use.
   size_t taken() const { return taken_; }
 
  private:
   struct SizeClass {
     std::vector<std::byte*> free;
-    size_t allocated = 0, takes = 0;  // takes: since top_up()
+    size_t allocated = 0, takes = 0;  // `takes` counts since top_up().
   };
   void grow(size_t bytes, SizeClass& size);
   void drop(std::byte* memory);

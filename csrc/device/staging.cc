@@ -13,12 +13,13 @@ namespace {
 
 constexpr size_t kSegmentBytes = 512 << 10;
 constexpr size_t kLeastPassedBytes = 128 << 10;
-constexpr size_t kDepth = 8;               // segments of a message under way: a thread may get no core for milliseconds
+constexpr size_t kDepth = 8;               // segments in flight per message; a thread may stall for milliseconds
 constexpr size_t kStagedBytes = 16 << 20;  // above this a message has one segment under way
-constexpr double kStagingLook = 0.02;      // seconds between two looks around
+constexpr double kStagingLook = 0.02;      // seconds between two checks for failures
 constexpr double kAbandonWithin = 5;       // seconds that copies under way get to end after a failure
 
-// A slow network cuts messages into pieces so short that a copy of each from the device would cost more than it saves.
+// Whether segments go to the transport in device memory. On a slow network they do not, since its pieces are so short
+// that a copy of each from the device would cost more than it saves.
 bool passes_on(const Transport& inner, const DeviceStream& stream) {
   return inner.takes(stream.device()) && inner.pipeline().bytes >= kLeastPassedBytes;
 }
@@ -33,18 +34,18 @@ Staging::Staging(Transport& inner, DeviceStream& stream, std::unique_ptr<DeviceB
       to_device_(stream.device()),
       bounce_(std::move(bounce)) {}
 
-// Twice the segment: a message of one would have no copy beside its way through the transport.
+// A message is two segments long, so that the copy of one overlaps the transfer of the other.
 Pipeline Staging::pipeline() const {
   return {2 * kSegmentBytes, kDepth};
 }
 
 Transport::Ticket Staging::post_typed(int peer, TypedBytes bytes, Traffic traffic) {
-  to_host_.follow(stream_);  // which may still compute what is sent
+  to_host_.follow(stream_);  // It may still compute the data.
   return post({const_cast<std::byte*>(bytes.data()), bytes.size(), peer, traffic, true, bytes.dtype});
 }
 
 Transport::Ticket Staging::post_recv(int peer, Bytes bytes, Traffic traffic) {
-  to_device_.follow(stream_);  // which may still read what was there
+  to_device_.follow(stream_);  // It may still read the old contents.
   return post({bytes.data(), bytes.size(), peer, traffic, false});
 }
 
@@ -81,8 +82,8 @@ void Staging::advance(std::deque<Ticket>& line) {
   std::erase_if(line, [this](Ticket ticket) { return complete(ticket); });
 }
 
-// The first of a line always has one segment, so that ranks cannot wait for each other's pinned memory. It may
-// wait for this rank's device, which needs nobody for that.
+// The first message of a queue always gets one segment, so that ranks cannot deadlock over pinned memory. It may wait
+// for this rank's device, which depends on nobody.
 bool Staging::may_begin(const Transfer& transfer, bool first) const {
   if (transfer.segments.empty() && first) return !is_device_behind();
   return transfer.segments.size() < kDepth && pinned_.taken() + on_device_.taken() < kStagedBytes;
@@ -178,7 +179,7 @@ void Staging::wait(Ticket ticket, Deadline deadline) {
   test(ticket);
 }
 
-// Nobody wakes a transport that sleeps when a copy is done, so it may not while there are any.
+// A finished copy does not wake the inner transport, so that must not sleep while copies are pending.
 void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
   auto looked = Deadline::Clock::now();
   const auto awaits_copies = [this] { return copying_ > 0 || is_device_behind(); };
@@ -188,7 +189,7 @@ void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline 
       for_copies = deadline.renewed();
       continue;
     }
-    sched_yield();  // and no rest: a message moves on while somebody looks
+    sched_yield();  // It does not sleep, since messages advance only while they are polled.
     const auto now = Deadline::Clock::now();
     if (now - looked < std::chrono::duration<double>(kStagingLook)) continue;
     looked = now;

@@ -1,10 +1,10 @@
-// Messages of a device's memory over any transport. They are cut in segments, which go device -> pinned host memory ->
+// Sends device memory over any transport. Messages are cut into segments, which go device -> pinned host memory ->
 // transport -> pinned host memory -> device. Several are under way at once, so that copies in both directions and the
 // transport work at the same time. A CUDA-aware MPI gets segments in device memory instead, and never the arrays
 // themselves, since it cannot cancel a transfer after a failure. Segments that it has at that time stay allocated.
 //
-// Its memory is the device's, always. A receive is complete when its copies are enqueued and the operation's stream
-// waits for them: what is enqueued there next finds the data.
+// The caller's memory is always on the device. A receive is complete when its copies are enqueued and the operation's
+// stream waits for them: what is enqueued there next finds the data.
 #pragma once
 #include <deque>
 #include <map>
@@ -20,7 +20,7 @@ namespace pycoll {
 
 class Staging final : public Transport {
  public:
-  // `stream` is the operation's. bounce: null: the ranks share no memory.
+  // Wraps `inner` for operations on `stream`. `bounce` is null if the ranks share no memory.
   Staging(Transport& inner, DeviceStream& stream, std::unique_ptr<DeviceBounce> bounce);
 
   std::string name() const override { return inner_.name(); }
@@ -40,7 +40,7 @@ class Staging final : public Transport {
 
   Peers& peers() override { return inner_.peers(); }
   DeviceBounce* devices() override { return bounce_.get(); }
-  // At the end of an operation.
+  // Ends an operation: starts monitoring its peers, and tops up the pools.
   void watch(Deadline deadline, bool captured) {
     if (bounce_) bounce_->watch(deadline, captured);
     pinned_.top_up();
@@ -59,7 +59,7 @@ class Staging final : public Transport {
     std::byte* memory;
     size_t bytes;
     std::unique_ptr<DeviceEvent> copied;  // until the copy from or to the device is done
-    Ticket ticket = 0;                    // of the transport, once it is posted there
+    Ticket ticket = 0;                    // the inner transport's, once posted
     bool posted = false;
   };
   struct Transfer {
@@ -68,11 +68,11 @@ class Staging final : public Transport {
     int peer;
     Traffic traffic;
     bool sending;
-    DType dtype = DType::u8;            // of what is sent
+    DType dtype = DType::u8;            // the element type of a send
     size_t begun = 0, ended = 0;        // bytes
     std::deque<Segment> segments = {};  // begun and not ended, in order
   };
-  // Messages to or from one peer, which go in the order in which they were posted.
+  // The key of a queue of messages to or from one peer, which travel in the order posted.
   struct Line {
     int peer;
     Traffic traffic;
@@ -99,8 +99,8 @@ class Staging final : public Transport {
   SegmentPool pinned_, on_device_{SegmentPool::Memory::device};
   std::map<Ticket, Transfer> transfers_;
   std::map<Line, std::deque<Ticket>> lines_;
-  std::deque<Segment> landed_;                        // received, on their way to the device
-  std::vector<std::unique_ptr<DeviceEvent>> events_;  // to be used again
+  std::deque<Segment> landed_;                        // received segments that are being copied to the device
+  std::vector<std::unique_ptr<DeviceEvent>> events_;  // free events for reuse
   size_t copying_ = 0;                                // segments on their way to the host
   size_t landed_bytes_ = 0;
   Ticket last_ = 0;

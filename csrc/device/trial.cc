@@ -11,7 +11,7 @@
 namespace pycoll {
 namespace {
 
-constexpr double kTrialRound = 0.04;  // seconds of asking between two barriers; a deadline adds 0.01
+constexpr double kTrialRound = 0.04;  // seconds of polling between two barriers; a deadline adds 0.01
 constexpr int kTrialRounds = 60;
 constexpr std::string_view kTrialName = "a trial of a way between GPUs (PYCOLL_CUDA_DIRECT=0 leaves it out)";
 
@@ -20,7 +20,7 @@ struct TrialReport {
   char failure[511];  // empty: there was none
 };
 
-// What holds for all ranks, by way of rank 0.
+// Combines the reports of all ranks on rank 0, and returns the result on each.
 TrialReport combine_reports(Net& net, TrialReport own) {
   const auto bytes_of = [](TrialReport& report) { return std::as_writable_bytes(std::span(&report, 1)); };
   if (net.rank() != 0) {

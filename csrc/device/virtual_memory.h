@@ -1,5 +1,5 @@
-// Memory of the current device as a file: what DeviceRuntime's allocate_file(), map_file() and unmap_file() do on CUDA.
-// No CUDA types here.
+// Shares device memory by file descriptor: the CUDA side of DeviceRuntime's allocate_file(), map_file() and
+// unmap_file(). No CUDA types here.
 #pragma once
 #include "core/device_runtime.h"
 

@@ -10,7 +10,7 @@
 namespace pycoll::virtual_memory {
 namespace {
 
-// The driver's functions: nothing is linked to it, or pycoll could not be imported where there is none.
+// Looks up a driver function. The driver is not linked, or pycoll could not be imported without one.
 template <class Function>
 void find(Function& function, const char* name) {
   function = reinterpret_cast<Function>(kernels::cuda::driver_function(name));
@@ -64,7 +64,7 @@ size_t rounded(size_t bytes) {
   return (bytes + piece - 1) / piece * piece;
 }
 
-// Memory that is mapped needs no handle.
+// An owner of an allocation handle, which can be released as soon as the memory is mapped.
 class Handle {
  public:
   explicit Handle(CUmemGenericAllocationHandle handle) : handle_(handle) {}
@@ -77,7 +77,7 @@ class Handle {
   const CUmemGenericAllocationHandle handle_;
 };
 
-// Where the current device reaches the memory.
+// Maps the allocation for the current device, and returns its address.
 std::byte* map(const Handle& handle, size_t bytes) {
   CUmemAccessDesc access{};
   access.location = properties().location;
@@ -125,7 +125,7 @@ void unmap(std::byte* memory, size_t bytes) noexcept {
     const size_t whole = rounded(bytes);
     driver().unmap(at, whole);
     driver().free(at, whole);
-  } catch (const DeviceError&) {  // it goes with the process
+  } catch (const DeviceError&) {  // The memory is freed when the process ends.
   }
 }
 

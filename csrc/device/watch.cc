@@ -10,7 +10,8 @@ namespace pycoll {
 namespace {
 
 constexpr std::chrono::milliseconds kWatchLook{10};
-// That the driver gets to say that the device is done. Less than the second after which a late kernel gives up itself.
+// How long the driver gets to report that the device is done. It is less than the second after which a late kernel
+// gives up.
 constexpr std::chrono::milliseconds kAnswerWithin{500};
 
 }  // namespace
@@ -43,7 +44,7 @@ void DeviceWatch::start_watcher() {
   ready.wait();
 }
 
-// With the lock, before there is something more to watch.
+// Starts or wakes the threads. It is called with the lock held, before there is more to monitor.
 void DeviceWatch::wake() {
   for (int peer = int(processes_.size()); peer < peers_.size(); ++peer) {
     const ProcessId id = peers_.member(peer).process;
@@ -85,7 +86,7 @@ void DeviceWatch::disarm() {
   launching_ = false;
 }
 
-// Until there is something to watch, and it is time to look. False once the threads are to end.
+// Waits until there is something to monitor and the next check is due. Returns false once the threads are to end.
 bool DeviceWatch::await_look(Lock& lock) {
   do {
     changed_.wait(lock, [this] { return stopping_ || watching(); });
@@ -129,11 +130,11 @@ void DeviceWatch::watch_peers() {
   }
 }
 
-// What has gone wrong, unless the device has been done since it was last asked.
+// Returns the failure that applies unless the device has finished since the last query.
 std::optional<Failure> DeviceWatch::suspicion() {
   const int own = peers_.world_rank(peers_.rank());
   for (int peer = 0; peer < peers_.size(); ++peer) {
-    // Who has left has been waited for by its own device; it was there for all that this one waits for.
+    // A rank that has left has waited for its own device, so it has done its part of all that this one waits for.
     const char* const how = peers_.has_left(peer) ? nullptr : processes_[size_t(peer)].end();
     if (!how || peers_.has_left(peer)) continue;
     const Member& gone = peers_.member(peer);

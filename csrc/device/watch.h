@@ -1,4 +1,4 @@
-// Looks after a device that waits for other ranks' devices: a kernel cannot see that a process has ended.
+// A watchdog for a device that waits for other ranks' devices: a kernel cannot see that a process has ended.
 //
 // A launch can block in the driver until a waiting kernel ends, and the CUDA calls of other threads with it. So the
 // thread that ends such waits makes no CUDA call then, but NCCL's abort. A second thread queries the device.
@@ -16,13 +16,13 @@
 
 namespace pycoll {
 
-// Where a device waits for other ranks' devices.
+// The interface to something in which a device waits for other ranks' devices.
 class DeviceWait {
  public:
   virtual ~DeviceWait() = default;
-  // Raises what has failed there, if something has. It may block.
+  // Raises the wait's error, if there is one. It may block.
   virtual void look() {}
-  // This rank's devices wait for nobody any more.
+  // Ends all waits of this rank's devices.
   virtual void abort() = 0;
 };
 
@@ -31,15 +31,15 @@ class DeviceWatch {
   DeviceWatch(Peers& peers, Device device, DeviceWait& wait) : peers_(peers), device_(device), wait_(wait) {}
   ~DeviceWatch();
 
-  // Before an operation's first launch. From now on, if a peer's process ends, or the group fails, or the deadline
-  // passes, all are told, and the device waits no more. One of the next three follows.
+  // Starts monitoring, before an operation's first launch. If a peer's process ends, the group fails or the deadline
+  // passes, all ranks are told and the device's waits are aborted. One of the next three calls must follow.
   void arm(Deadline deadline);
-  // The same until the stream is done with what it has been given so far. Raises the group's failure if the device's
-  // waits have been ended by now.
+  // Keeps monitoring until the stream has finished its current work. Raises the group's failure if the device's waits
+  // have already been aborted.
   void begin(DeviceStream& stream, Deadline deadline);
-  // The same as long as this lives: kernels of captured graphs run when the user wants it.
+  // Keeps monitoring for this object's lifetime, since the user may launch a captured graph at any time.
   void stay();
-  // The operation has raised.
+  // Stops monitoring a launch, because the operation has raised.
   void disarm();
 
  private:
@@ -59,13 +59,13 @@ class DeviceWatch {
   const Device device_;
   DeviceWait& wait_;
   std::unique_ptr<DeviceEvent> end_;  // made before `recorded_` first grows
-  std::mutex mutex_;                  // of what follows
+  std::mutex mutex_;                  // It guards what follows.
   std::condition_variable changed_;
-  uint64_t recorded_ = 0, reached_ = 0;  // how often `end_` was
+  uint64_t recorded_ = 0, reached_ = 0;  // how often `end_` was recorded, and reached
   uint64_t asked_ = 0, answered_ = 0;    // the last query, and the last one answered since the last record
   Deadline deadline_ = Deadline::after(0);
   bool launching_ = false, staying_ = false, aborted_ = false, stopping_ = false;
-  std::vector<Process> processes_;  // of the peers
+  std::vector<Process> processes_;  // by peer
   std::thread watcher_, querier_;
 };
 
