@@ -15,7 +15,7 @@ Detector::Detector(int rank, int size, Timeouts timeouts)
       retry_interval_(std::min(busy_interval_, timeouts.suspicion / timers::kAttempts)),
       peers_(size_t(size)) {}
 
-// ---- Who is of interest
+// ---- Which peers are tracked
 
 void Detector::handle(const Local& event, double now) {
   at(event.rank).is_local = true;
@@ -87,7 +87,7 @@ void Detector::handle(const Reply& event, double now) {
   peer.slowest_reply = std::max(std::min({took, timeouts_.suspicion, timers::kSlowestReply}),
                                 peer.slowest_reply * timers::kSlowReplyDecay);
   peer.replied = now;
-  // On a common grid, one wakeup serves all neighbours.
+  // Heartbeats are aligned to the interval, so that one wakeup serves all neighbours.
   peer.next_heartbeat = std::max(peer.next_heartbeat, (std::floor(now / idle_interval_) + 1) * idle_interval_);
   update(event.rank, now);
 }

@@ -29,10 +29,11 @@ namespace pycoll::liveness {
 
 class Detector {
  public:
-  // tcp: over the control connection. relay: from neighbour to neighbour, which only a link with TLS does.
+  // The path of a heartbeat: `tcp` is the control connection, and `relay` goes from neighbour to neighbour (TLS only).
   enum class Via : uint8_t { tcp, udp, relay };
 
   // ---- Events
+  //
   // The peer is on this host, whose process table says more than heartbeats would.
   struct Local {
     int rank;
@@ -53,32 +54,33 @@ class Detector {
   struct Asked {
     int rank;
   };
-  // waited: for how long its sender has been asking.
+  // A ping has arrived from the peer, which has been pinging for `waited` seconds.
   struct Ping {
     int rank;
     Via via;
     double waited;
   };
-  // is_handshake_slow: a dial of the control connection has got through, and its TLS handshake is still under way.
+  // A reply has arrived. `is_handshake_slow` means that the control connection is still in its TLS handshake.
   struct Reply {
     int rank;
     Via via = Via::tcp;
     bool is_handshake_slow = false;
   };
-  // What the peer's sockets show, every timers::kSample. delay: as in Health. moved: when data last moved either way,
-  // unless the peer's host has acknowledged the ping. Only a reply then tells a running process from a stopped one.
+  // A sample of the peer's sockets, taken every timers::kSample. `delay` is as in Health. `moved` is when data last
+  // moved either way, unless the peer's host has acknowledged the ping. Only a reply then tells a running process from
+  // a stopped one.
   struct Sampled {
     int rank;
     double delay;
     double moved = -kNever;
   };
-  // Of the control connection or the sentinel, after all that came over it has been handled.
+  // The status of the control connection or the sentinel has changed, and all data received over it have been handled.
   struct SocketChanged {
     ConnectionId id;
     SocketStatus status;
     double round_trip = 0;
   };
-  // Of the control connection. at_own_address: the address is known to be the peer's.
+  // A dial of the control connection has failed. `at_own_address` means that the address is known to be the peer's.
   struct DialFailed {
     int rank;
     DialError error;
@@ -88,7 +90,7 @@ class Detector {
   struct EndReported {
     int rank;
   };
-  // The peer closes the link. went_on: it has excluded this rank.
+  // The peer closes the link. `went_on` means that it has excluded this rank.
   struct Goodbye {
     int rank;
     bool went_on;
@@ -111,7 +113,7 @@ class Detector {
       check_process,  // Answer with EndReported if the peer's process has ended.
       monitor,        // Make the peer a neighbour.
       report_ends,    // Tell the peer of the ranks in `ended`.
-      changed         // The peer's state has become, or is no longer, one from `suspected` on.
+      changed         // The peer has entered or left one of the states from `suspected` on.
     };
     Kind kind;
     int rank;
@@ -144,20 +146,20 @@ class Detector {
 
   int size() const { return int(peers_.size()); }
   Health health(int rank, double now) const;
-  // All peers but the unmet.
+  // Returns all peers that have been contacted.
   const std::vector<int>& met() const { return met_; }
   const std::vector<int>& neighbours() const { return neighbours_; }
   bool is_neighbour(int rank) const { return at(rank).is_neighbour; }
   bool is_excluded(int rank) const { return at(rank).is_excluded; }
-  // This also holds for unmet peers.
+  // Whether the peer is proven to have ended, even if it was never contacted.
   bool has_proof_of_end(int rank) const { return at(rank).has_proof; }
-  // No peer is suspected or lost.
+  // Whether no peer is suspected or lost.
   bool is_calm() const { return troubled_ == 0; }
-  // Whether more than `ranks` are left, and this one hears most of them. Its neighbours stand for all.
+  // Whether more than `ranks` are left, and this one hears most of them. Its neighbours serve as the sample.
   bool hears_majority_beyond(int ranks) const;
-  // The responsive neighbour that is nearest to the rank, or -1.
+  // Returns the responsive neighbour that is nearest to the rank, or -1.
   int nearest_neighbour(int rank) const;
-  // The same, if it is nearer than this rank. Every hop gets nearer, so no message circles.
+  // Returns nearest_neighbour() if it is nearer than this rank, else -1. Every hop gets nearer, so no message circles.
   int next_hop(int rank) const;
 
  private:
@@ -165,12 +167,12 @@ class Detector {
     Health health;
     SocketStatus control = SocketStatus::none, sentinel = SocketStatus::none;
     bool is_local = false, is_neighbour = false, is_excluded = false, has_proof = false;
-    uint32_t reported_ends = 0;        // It knows so many of ended_.
+    uint32_t reported_ends = 0;        // how many entries of ended_ it has been told
     double unanswered_since = kNever;  // the time of the oldest ping without a reply
     double pinged = -kNever, pinged_by_tcp = -kNever, pinged_by_relay = -kNever, replied = -kNever;
     double next_heartbeat = 0, disconnected = 0;
     double round_trip = 0, slowest_reply = 0;
-    double longest_delay = 0, delayed = -kNever;  // of the queues lately, and when it was sampled
+    double longest_delay = 0, delayed = -kNever;  // the longest recent queueing delay, and when it was sampled
     double moved = -kNever;                       // when data last moved while a ping was on its way
     double due = kNever;
 

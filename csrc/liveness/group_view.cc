@@ -43,7 +43,7 @@ GroupView::Observation GroupView::find(const Waiting& wait, int member) {
 // consensus, which counts exactly. But every rank's sample may miss a narrow majority, so a close one keeps growing.
 bool GroupView::has_quorum(const Waiting& wait, double now) {
   Votes votes;
-  int unmet = -1;  // the next above this rank, so that not all dial the same one
+  int unmet = -1;  // the next unmet member above this rank, so that not all dial the same one
   for (int member = 0; member < size(); ++member) {
     const Health health = find(wait, member).health;
     if (has_left(member)) continue;

@@ -25,9 +25,9 @@ class GroupView {
     full,    // Departures and deaths are announced to all members.
     sparse
   };
-  // went_on: it has also excluded this rank, and may continue in another group.
+  // How a member has left. `went_on` means that it has also excluded this rank, and may continue in another group.
   enum class Departure : uint8_t { none, left, went_on };
-  // in_flight: data that it sent before it left or was lost may still arrive.
+  // A member's health. `in_flight` means that data it sent before it left or was lost may still arrive.
   struct Observation {
     int member;
     Health health;
@@ -40,7 +40,8 @@ class GroupView {
   };
 
   // ---- Events
-  // started: how many collectives it has started.
+  //
+  // A member has reported its status. `started` counts its collectives.
   struct Answered {
     int member;
     Departure departure;
@@ -49,17 +50,17 @@ class GroupView {
   struct DataReceived {
     int member;
   };
-  // needs_quorum: waits fail only where enough members are left to continue.
+  // The group's timeout has changed. With `needs_quorum`, waits fail only where enough members are left to continue.
   struct TimeoutChanged {
     double seconds;
     bool needs_quorum;
   };
   struct Waiting {
-    // With from_any, these are a sample of the members. A wait for a device names none.
+    // The awaited members, or a sample of all with from_any. A wait for a device names none.
     std::span<const int> awaited;
     bool from_any = false;
     std::optional<Collective> collective{};
-    // In the order of ranks. Members that are missing here count as unmet.
+    // The members' health, in rank order. Members that are missing here count as unmet.
     std::span<const Observation> observations{};
     // The group is part of a job whose majority this rank hears, and which is going to wait for it.
     bool hears_job_majority = false;
@@ -93,7 +94,7 @@ class GroupView {
   double timeout() const { return timeout_.seconds; }
   bool has_left(int member) const { return at(member).departure != Departure::none; }
   bool have_all_left() const { return departed_ == size() - 1; }
-  // For transports that cannot tell whether data are in flight.
+  // Whether the member left so recently that its data may still arrive, for transports that cannot tell.
   bool has_just_left(int member, double now) const {
     return has_left(member) && now - at(member).heard <= timers::kLastMessages;
   }
@@ -103,7 +104,7 @@ class GroupView {
     return other == (member + 1) % size() || member == (other + 1) % size();
   }
   Sight sight(int member, const Health& health) const;
-  // The member to blame for a death, since others may only have exited because of it; -1 if none is lost.
+  // Returns the member that was lost first, since others may only have exited because of it, or -1 if none is lost.
   int first_lost(std::span<const Observation> observations) const;
 
  private:
@@ -112,7 +113,7 @@ class GroupView {
     std::optional<uint32_t> started{};  // It is unknown until the member, or its witness, answers.
     double heard = 0;
   };
-  // Of a collective during which a member was lost.
+  // The grace period of a collective during which a member was lost.
   struct Outcome {
     uint32_t collective;
     double due;

@@ -19,7 +19,7 @@
 namespace pycoll::liveness {
 
 enum class PeerState : uint8_t {
-  unmet,    // This rank has had no need of it.
+  unmet,    // This rank has never contacted it.
   joining,  // It is a neighbour that has not connected yet, and may still be starting.
   alive,
   reconnecting,  // Its control connection needs a socket.
@@ -35,25 +35,25 @@ struct Health {
   PeerState state = PeerState::unmet;
   bool reached = false;  // It has been connected at some time.
   bool refused = false;  // It is not connected, and the last dial was turned away.
-  int lost_as = 0;       // Lost peers are numbered from 1, since the first is the likely cause of the others.
-  double silence = 0;    // For so long a peer that is suspected or unreachable has not answered.
-  double delay = 0;      // The queues on the way to it may hold up an answer for so long.
+  int lost_as = 0;       // Its position among the lost peers, from 1; the first is the likely cause.
+  double silence = 0;    // seconds for which a suspected or unreachable peer has not answered
+  double delay = 0;      // seconds for which queues on the path may delay an answer
 
   bool is_silent() const { return state == PeerState::suspected || state == PeerState::unreachable; }
-  // A wait for it need not run into its timeout.
+  // Whether a wait for the peer can fail without waiting for its timeout.
   bool is_lost() const { return state >= PeerState::unreachable; }
   bool is_final() const { return state >= PeerState::detached; }
-  // It is in no other group, so a minority may continue without it.
+  // Whether the peer is known to be in no other group, so that a minority may continue without it.
   bool has_ended() const { return state >= PeerState::left; }
-  // It could tell this rank that it has finished, or still can.
+  // Whether the peer has been, or still is, able to tell this rank that it has finished.
   bool is_in_touch() const { return reached || (state != PeerState::unmet && !is_final()); }
 };
 
-// What a group tells the consensus of a member.
+// A member's liveness, as a group reports it to the consensus.
 struct Sight {
   bool dead = false;
   bool silent = false;
-  double silence = 0;  // for how long
+  double silence = 0;  // seconds for which it has been silent
 };
 
 }  // namespace pycoll::liveness

@@ -1,4 +1,4 @@
-// The one rule for a quorum.
+// The majority rule that every quorum follows.
 #pragma once
 #include <cstdint>
 
@@ -8,13 +8,13 @@ struct Votes {
   int64_t own = 0, total = 0;
   bool has_first = false;  // The first member breaks a tie.
 
-  // To be called for each member, in the order of ranks.
+  // Adds a member's votes. Call it for each member, in rank order.
   constexpr void count(int64_t weight, bool is_own) {
     if (total == 0) has_first = is_own;
     total += weight;
     own += is_own ? weight : 0;
   }
-  // Any two majorities share a member.
+  // Whether the own votes are a majority. Any two majorities share a member.
   constexpr bool is_majority() const { return 2 * own > total || (2 * own == total && has_first); }
 };
 

@@ -9,7 +9,7 @@
 
 namespace pycoll::liveness {
 
-// The neighbours that `self` gains when the ranks from `first_new` on join. present: all ranks, ascending.
+// Returns the neighbours that `self` gains when the ranks from `first_new` on join. `present` has all ranks, ascending.
 //
 // Few ranks form a full mesh. Many have neighbours at distances 1, 2, 4 and so on. These wrap around only at the start,
 // because otherwise rank 0 would gain a neighbour with every join.

@@ -136,7 +136,7 @@ void Reconnect::advance(int rank, double now) {
   deadline_ = std::min(deadline_, peer.due);
 }
 
-// Returns when the connection next needs attention. Of a suspected peer only the control connection is dialed, with
+// Returns when the connection next needs attention. For a suspected peer, only the control connection is dialed, with
 // short timeouts, so that the end of an outage shows soon. The sentinel follows it, from the end that got through.
 double Reconnect::advance(ConnectionId id, Peer& peer, Entry& entry, double now) {
   if ((!id.is_control() && peer.path.is_suspected) || (id.is_sentinel() && at({id.rank}).phase != Phase::open)) {

@@ -29,7 +29,7 @@ class Reconnect {
     bool is_neighbour = false, is_suspected = false;
     bool is_undialable = false;  // So far only the peer's dials have got through.
   };
-  // first: the end that gets a head start.
+  // A connection has been created. `first` is the end that gets a head start in dialing.
   struct Created {
     ConnectionId id;
     Dialer first;
@@ -99,12 +99,12 @@ class Reconnect {
   std::vector<Action> take_actions() { return std::exchange(actions_, {}); }
 
   bool needs_socket(ConnectionId id) const { return at(id).need != Need::none; }
-  // Whether to turn a peer's dial down, because this rank's own hello left so many seconds ago.
+  // Whether to refuse a peer's dial in favour of this rank's own, whose hello left `seconds` ago.
   bool prefers_own_dial(int rank, double seconds) const;
   // Whether a dial from the peer suggests that dials to it are blocked.
   bool has_dialed_in_vain(ConnectionId id, double now) const;
   bool loses_large_packets(int rank) const { return peers_.at(rank).loses_large_packets; }
-  // The peers whose sockets may be given up if they are idle, those with the oldest first.
+  // Returns the peers whose sockets may be closed if they are idle, those with the oldest sockets first.
   std::vector<int> parkable(double now) const;
 
  private:
@@ -114,8 +114,8 @@ class Reconnect {
     Phase phase = Phase::down;
     Need need = Need::none;
     Dialer first = Dialer::self;
-    bool is_dialing = false, is_requested = false;  // The latter: one end has asked the other to dial.
-    bool is_securing = false;                       // of the latest dial
+    bool is_dialing = false, is_requested = false;  // The latter means that one end has asked the other to dial.
+    bool is_securing = false;                       // The latest dial has begun its TLS handshake.
     size_t attempts = 0, timeouts = 0;              // Only the latter make the next dial wait longer.
     double since = 0, due = 0;                      // when the need arose, and when the next dial may begin
     double attached = -kNever, progressed = -kNever, probing_since = kNever;
@@ -124,7 +124,7 @@ class Reconnect {
   struct Peer {
     Path path;
     std::map<uint32_t, Entry> entries;
-    Dialer dialer = Dialer::self;  // of the control connection's socket
+    Dialer dialer = Dialer::self;  // the end that dialed the control connection
     double invited = -kNever, due = kNever;
     bool loses_large_packets = false;
 

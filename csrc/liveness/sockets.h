@@ -1,4 +1,4 @@
-// The connections between two ranks, and what the kernel can say of them, before anything is concluded from it.
+// The identities and raw socket states of the connections between two ranks, as the kernel reports them.
 #pragma once
 #include <compare>
 #include <cstdint>

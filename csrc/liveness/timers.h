@@ -22,17 +22,17 @@ namespace timers {
 inline constexpr double kRoundTrips = 4;
 
 // ---- Failure detector
-inline constexpr double kHeartbeat = 0.5;        // The longest interval decides what an idle rank costs.
-inline constexpr double kAttempts = 8;           // So many heartbeats fit into a timeout, since some get lost.
-inline constexpr double kLossyRoundTrips = 10;   // They are added to the suspicion timeout, for retransmissions.
+inline constexpr double kHeartbeat = 0.5;        // The longest ping interval, which sets what an idle rank costs.
+inline constexpr double kAttempts = 8;           // This many heartbeats fit into a timeout, since some get lost.
+inline constexpr double kLossyRoundTrips = 10;   // round trips added to the suspicion timeout, for retransmissions
 inline constexpr double kPassiveFactor = 1.25;   // The lower rank of a pair waits longer, so that only one asks.
 inline constexpr double kSlowestReply = 0.25;    // A slower reply shows an outage, and predicts nothing.
 inline constexpr double kSlowReplyFactor = 4;    // A peer on a busy machine gets a multiple of its slowest reply.
 inline constexpr double kQueueGrowth = 2;        // A sender's window, and so a queue, can double in a round trip.
-inline constexpr double kQueueMemory = 60;       // For so long, a queue that has drained may be back at once.
+inline constexpr double kQueueMemory = 60;       // How long a drained queue's delay is remembered, as it may return.
 inline constexpr double kSlowReplyDecay = 0.99;  // Each reply lowers the slowest one by this factor.
 inline constexpr double kJitter = 0.002;         // A timer that is later shows that this process was not running.
-inline constexpr double kLongOutage = 10;        // After it, a suspected peer is asked as rarely as an idle one.
+inline constexpr double kLongOutage = 10;        // After this silence, a peer is pinged as rarely as an idle one.
 inline constexpr double kAfterClose = 0.25;      // A peer whose socket was closed has this long to reply.
 inline constexpr double kAfterProxyClose = 1;    // It has longer if a proxy may just have closed an idle socket.
 inline constexpr double kUdpAlone = 3;           // After so long without TCP, replies by UDP no longer count.
@@ -45,30 +45,30 @@ inline constexpr double kAfterBreak = 0.01;  // A message may still say that the
 inline constexpr double kInvite = 1;         // Neighbours relay a request to dial back at most so often.
 inline constexpr double kFirstDial = 1;      // The timeout of a dial doubles from here...
 inline constexpr double kLongestDial = 16;   // ...to here, since the queue of a slow link can hold seconds.
-inline constexpr double kFirstBackoff = 0.001, kLongestBackoff = 0.25;  // They separate failed dials.
-inline constexpr double kSample = 0.25;                                 // Sockets are sampled so often.
+inline constexpr double kFirstBackoff = 0.001, kLongestBackoff = 0.25;  // the pauses between failed dials
+inline constexpr double kSample = 0.25;        // the interval between two samples of the sockets
 inline constexpr int kSamplingRanks = 32;      // A host with more ranks samples less often, or would do little else.
 inline constexpr int kStalledRetransmits = 3;  // The kernel then backs off for seconds, and a new socket is faster.
 inline constexpr double kStalledProbe = 1.5;   // Linux answers a zero-window probe at most every 0.5 s.
-inline constexpr double kParking = 0.005;      // A rank that is short of descriptors parks connections so often.
+inline constexpr double kParking = 0.005;      // the interval between two rounds of parking connections
 inline constexpr double kLeastUse = 0.02;      // A new socket is not parked before it could be used.
 inline constexpr double kLeastParked = 5;      // A mere wait for a peer unparks its connections only after this.
 inline constexpr double kStarved = 5;          // Parking has this long to free a descriptor before waits fail.
 
-// The TLS handshakes of a large job may queue for a few cores, where timeouts and second dials would only lengthen the
-// queue. Their timeouts and the head start are multiplied by this.
+// Returns the factor for TLS timeouts and the head start. The TLS handshakes of a large job may queue for a few cores,
+// where timeouts and second dials would only lengthen the queue.
 constexpr double handshake_factor(int ranks) {
   return std::clamp(ranks / 16.0, 1.0, 12.0);
 }
 
 // A TLS handshake that outlasts this and its round trips is waiting for a processor. One that is refused ends sooner.
 inline constexpr double kSlowHandshake = 0.1;
-// For so long, times handshake_factor(), a peer that replies in other ways may take to connect by slow handshakes.
+// How long, times handshake_factor(), slow handshakes may take with a peer that replies by other paths.
 inline constexpr double kWhileShakingHands = 30;
 
 // ---- Groups
-inline constexpr double kQuestion = 0.5;       // A waiting rank asks its peer for its status so often.
-inline constexpr double kWidenSample = 1;      // A rank that narrowly lacks a quorum probes one more member so often.
+inline constexpr double kQuestion = 0.5;       // the interval at which a waiting rank asks for its peer's status
+inline constexpr double kWidenSample = 1;      // A rank just short of a quorum probes one more member this often.
 inline constexpr double kLastMessages = 0.2;   // Over MPI, data can arrive this long after its sender's leave notice.
 inline constexpr double kAnswers = 0.3;        // At a deadline, peers have this long to say how far they are.
 inline constexpr double kOutcome = 0.25;       // A collective has this long to complete without a rank that has died.
@@ -76,10 +76,10 @@ inline constexpr double kPause = 1;            // A shorter outage, as from a fo
 inline constexpr double kFaultTolerant = 2.5;  // A fault-tolerant job's default failure timeout (patience.py).
 
 // ---- Consensus
-inline constexpr double kPoll = 0.02;              // The failure detector is polled so often...
+inline constexpr double kPoll = 0.02;              // The failure detector is polled this often...
 inline constexpr double kPollPerMember = 500e-6;   // ...or less often among many members, where polls cost more.
 inline constexpr double kBatchPerMember = 4e-6;    // Gossip is collected for this long before it is forwarded.
-inline constexpr double kBatchPerSharer = 200e-6;  // So it is for each rank that shares a core, until all had a turn.
+inline constexpr double kBatchPerSharer = 200e-6;  // It is also collected this long for each rank that shares a core.
 inline constexpr double kHearsay = 1;              // If no decision has come, a rank probes those that others suspect.
 inline constexpr double kNoQuorum = 1;             // A rank without a quorum may still learn that the others are dead.
 inline constexpr double kStaleReport = 0.5;        // A rank has this long to withdraw a report that would exclude it.
