@@ -93,8 +93,9 @@ void Agreement::find_detours(Network& network, double now) {
   add_next([&](int rank) { return consensus_.survivors().contains(rank); });
 }
 
-// A look at a rank may take a connection. Every rank is some other's neighbour, and the gossip tells the rest. Ranks
-// that have missed the deadline are reported in any case, so only their neighbours look at them.
+// Returns the ranks to probe, which are few because each may take a connection. Every rank is some other's neighbour,
+// and gossip tells the rest. Ranks that have missed the deadline are reported anyway, so only their neighbours probe
+// them.
 RankBits Agreement::worth_a_look(double now) {
   RankBits ranks(size());
   if (!gossip_) {

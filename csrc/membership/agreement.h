@@ -1,5 +1,5 @@
 // One rank's part in choosing the next generation: consensus, gossip and timeouts together. Nothing here reads a clock
-// or communicates. Ranks are numbered by their places among the current members.
+// or communicates. Ranks are numbered by their index among the current members.
 #pragma once
 #include <optional>
 #include <string>
@@ -12,35 +12,36 @@
 
 namespace pycoll::elastic {
 
-// See docs/wire.md.
+// The kinds of membership messages ("letters"). See docs/internals/wire.md.
 enum class LetterKind : uint32_t { came, consensus, gathered, gossip };
 
 class Agreement {
  public:
-  // The transport, or a simulator.
+  // The interface to the transport, or to a simulator.
   struct Network {
     virtual void send(int to, LetterKind kind, std::string bytes) = 0;
     virtual void listen_to(int rank) = 0;
     // Whether all earlier letters to the rank have left.
     virtual bool has_sent(int to) = 0;
-    // Asks the failure detector, which may have to connect to the rank for it.
+    // Returns a rank's liveness from the failure detector, which may have to connect to it.
     virtual Sight look_at(int rank) = 0;
-    // Those that the failure detector already suspects or has lost.
+    // Returns the ranks that the failure detector already suspects or has lost.
     virtual std::vector<int> suspects() = 0;
 
    protected:
     ~Network() = default;
   };
 
-  // healing: as Waiting's. More than `few` members gossip, and others write to each other directly.
+  // Sets up an agreement, with `healing` as in Waiting. More than `few` members gossip; fewer send directly.
   Agreement(int rank, Weights weights, double healing, int few = pattern::kFewRanks);
 
   void begin(Network& network);
   void hear(Network& network, int from, LetterKind kind, const std::string& bytes, double now);
-  // These two are to be called every poll_interval(), once all letters that have arrived were heard.
+  // look() polls the failure detector, and report() passes the result to the consensus. Call both every
+  // poll_interval(), once all letters that have arrived were handled.
   void look(Network& network, double now);
   void report(double now) { waiting_.look(consensus_, sights_, now); }
-  // Sends what there is to say. True if more may follow after a pause, in which news accumulates.
+  // Sends the pending messages. Returns true if more may follow after a pause, in which updates accumulate.
   bool post(Network& network);
   void expire() { waiting_.expire(); }
 

@@ -1,4 +1,4 @@
-// What survivors tell each other as bytes, little-endian. See docs/wire.md.
+// The little-endian wire format of the survivors' messages. See docs/internals/wire.md.
 #pragma once
 #include <bit>
 #include <cstring>
@@ -10,7 +10,7 @@
 namespace pycoll::elastic {
 
 std::string encode(const Message& message);
-// Raises TransportError if these are no message between ranks 0 to size - 1.
+// Parses a message. Raises TransportError unless it is valid among ranks 0 to size - 1.
 Message decode(const std::string& bytes, int size);
 
 class Writer {

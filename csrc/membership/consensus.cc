@@ -41,8 +41,8 @@ void Consensus::defer_contested(bool defers) {
   if (std::exchange(defers_, defers) && !defers) consider();
 }
 
-// News is told to all, with the decision if there is one: who has decided may have died before others heard of it.
-// Losses are not piled up for a silent rank. It gets them with the news that it is heard again.
+// Updates go to all ranks, with the decision if there is one, since its proposer may have died before others heard it.
+// Losses are not queued for a silent rank, which gets them once it is heard again.
 std::vector<Multicast> Consensus::take_multicasts() {
   if (std::exchange(has_news_, false)) {
     RankBits to(size_);
@@ -54,12 +54,12 @@ std::vector<Multicast> Consensus::take_multicasts() {
   return std::exchange(outgoing_, {});
 }
 
-// Only one at a time: who asks wrongly learns why from the losses that the answer brings.
+// Only the lowest survivor proposes. Any other proposer learns why from the losses in the refusal.
 bool Consensus::proposes(int rank) const {
   return !survivors_.empty() && *survivors_.begin() == rank;
 }
 
-// Proposes if that is this rank's to do, anew if the survivors are not those any more who were asked.
+// Starts a ballot if this rank is the proposer, and a new one if the survivors have changed since the last.
 void Consensus::consider() {
   if (members_) return;
   if (!proposes(rank_) || held_ || (defers_ && is_contested())) {

@@ -7,7 +7,7 @@
 namespace pycoll::elastic {
 namespace {
 
-// A decision is a rank's last word and is for all, so that those of all ranks are one entry, however often it is said.
+// The index of a decision. It is a rank's last message and goes to all, so all ranks' decisions share one entry.
 constexpr uint32_t kLastWord = UINT32_MAX;
 
 }  // namespace
@@ -67,7 +67,7 @@ std::string Gossip::packet_for(int neighbour) {
   return writer.take();
 }
 
-// Entries come in the order of their places, and so each sender's messages are heard in the order in which it spoke.
+// Entries are sorted by index, so each sender's messages are handled in the order sent.
 void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus) {
   Reader reader(packet, size_);
   // A rank that has decided forwards at once and to all neighbours. If it also forwarded the late messages of a

@@ -1,4 +1,4 @@
-// How the messages of a consensus among many ranks travel: each rank passes all that it knows on to a few neighbours.
+// Spreads the messages of a consensus among many ranks: each rank passes all that it knows on to a few neighbours.
 //
 // Equal messages of different ranks are one entry with a set of senders, so a thousand promises take the room of one.
 // Losses are taken out of the messages and travel once. A rank that knows of a message knows all that its sender said
@@ -16,19 +16,19 @@ class Gossip {
  public:
   Gossip(int rank, int size);
 
-  // Those who are known to have come to the agreement.
+  // Returns the ranks that are known to have joined the agreement.
   const RankBits& came() const { return came_; }
-  // Takes what the consensus has to say.
+  // Takes the outgoing messages of the consensus.
   void collect(Consensus& consensus);
   bool has_news_for(int neighbour) const;
-  // All that has changed since the neighbour's last packet. Packets must arrive in their order.
+  // Returns a packet of all that has changed since the neighbour's last one. Packets must arrive in order.
   std::string packet_for(int neighbour);
-  // Tells the consensus what is new in a neighbour's packet. Raises TransportError if the bytes are none.
+  // Passes what is new in a neighbour's packet to the consensus. Raises TransportError if it is malformed.
   void hear(int neighbour, const std::string& packet, Consensus& consensus);
 
  private:
   using Clock = uint64_t;  // counts changes
-  // The message's place among those of each of its senders, whom it is for, and its bytes.
+  // A message's index among those of each of its senders, its receivers, and its bytes.
   using Key = std::tuple<uint32_t, RankBits, std::string>;
   struct Entry {
     RankBits senders;
@@ -39,7 +39,7 @@ class Gossip {
 
   int rank_, size_;
   Clock clock_ = 1;
-  uint32_t said_ = 0;  // messages of this rank
+  uint32_t said_ = 0;  // the number of messages that this rank has sent
   RankBits came_;
   Losses losses_;
   Clock deaths_changed_ = 0;

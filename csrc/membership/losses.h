@@ -1,4 +1,4 @@
-// What ranks know of who is lost. A death is final, and a silence can be taken back.
+// The dead and suspected ranks that a rank knows of. A death is final, and a silence can be taken back.
 #pragma once
 #include <cstdint>
 #include <map>
@@ -14,17 +14,17 @@ using Ranks = std::set<int>;
 struct Report {
   uint32_t version = 0;
   RankBits silent;
-  bool overdue = false;  // this rank's deadline has passed, and some of them have not come
+  bool overdue = false;  // The rank's deadline has passed, and some of them have not arrived.
   bool operator==(const Report&) const = default;
 };
 
 struct Losses {
-  Ranks dead;                     // their machines say that they have ended
-  std::map<int, Report> reports;  // of the live ranks that have ever missed another
+  Ranks dead;                     // ranks whose hosts have confirmed their end
+  std::map<int, Report> reports;  // by live rank, for those that have ever suspected another
 
-  // True if there was news.
+  // Adds what `other` knows, and returns true if anything was new.
   bool merge(const Losses& other);
-  // True if `rank` says that it does not hear `other`.
+  // Whether `rank` says that it does not hear `other`.
   bool misses(int rank, int other) const;
 };
 

@@ -5,8 +5,8 @@
 namespace pycoll::elastic {
 namespace {
 
-constexpr double kRest = 0.0002;        // between two looks, where nothing wakes this thread
-constexpr uint64_t kLongest = 1 << 26;  // bytes of a letter
+constexpr double kRest = 0.0002;        // seconds between two polls, if the transport has no wakeup
+constexpr uint64_t kLongest = 1 << 26;  // the longest letter, in bytes
 
 template <class T>
 Bytes bytes_of(T& object) {
@@ -24,7 +24,7 @@ void Mailbox::listen_to(int peer) {
   if (peer != transport_->rank() && incoming_.try_emplace(peer).second) listen(peer);
 }
 
-// A rank whose messages fail is gone, or cut off: its Peers say so, and here it is only not heard any more.
+// Posts the receive of a header. If that fails, the peer is merely not heard; Peers reports that it is gone or cut off.
 void Mailbox::listen(int peer) {
   Incoming& incoming = incoming_.at(peer);
   incoming.in_body = false;

@@ -1,4 +1,4 @@
-// Letters of any length between the ranks of a transport whose group has failed.
+// Variable-length messages ("letters") between the ranks of a transport whose group has failed.
 #pragma once
 #include <list>
 #include <map>
@@ -23,13 +23,13 @@ class Mailbox {
  public:
   explicit Mailbox(std::shared_ptr<Transport> transport);
 
-  // Returns at once; letters to one rank arrive in this order, as long as both live and this one calls next().
+  // Sends a letter without blocking. Letters to one rank arrive in order while both live and this one calls next().
   void send(int to, uint32_t generation, Letter::Kind kind, std::string bytes);
-  // The letters of a rank wait until this was called for it.
+  // Starts receiving from a peer, whose letters wait until then.
   void listen_to(int peer);
-  // True if nothing is on its way to the rank any more that needs next().
+  // Whether all letters to the rank have left, so that none depends on further calls of next().
   bool has_sent(int to) const;
-  // The next letter, which may take so long; none if there is none by then, or earlier.
+  // Waits up to `seconds` for the next letter. It may return nullopt earlier.
   std::optional<Letter> next(double seconds);
 
  private:

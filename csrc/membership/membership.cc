@@ -14,7 +14,7 @@ namespace {
 
 namespace timers = liveness::timers;
 
-// The ranks of this host for each of its cores.
+// Returns the number of ranks per core on this host.
 double sharers(const Peers& peers) {
   double here = 0;
   for (int rank = 0; rank < peers.size(); ++rank) here += peers.member(rank).host == peers.member(peers.rank()).host;
@@ -38,7 +38,7 @@ std::string Membership::name_of(int rank) const {
   return concat("rank ", member.world_rank, " on host ", member.host);
 }
 
-// The next letter of this generation. Those of the last one are answered here, and older ones dropped.
+// Returns the next letter of this generation. Those of the last one are answered here, and older ones dropped.
 std::optional<Letter> Membership::next(double seconds) {
   const auto due = [this](const Letter& letter) { return letter.generation <= generation_; };
   const auto kept = std::find_if(early_.begin(), early_.end(), due);
@@ -70,7 +70,7 @@ void Membership::hear_late(const Letter& letter) {
   last_->agreement.post(*last_);
 }
 
-// The places of all members but this one.
+// Returns the indices of all members but this one.
 Ranks Membership::others() const {
   Ranks places;
   for (size_t place = 0; place < members_.size(); ++place)
@@ -110,14 +110,15 @@ void Membership::give_up(const Consensus& consensus) const {
                              " ranks must reach each other (weighted by PYCOLL_WEIGHT, if set)"));
 }
 
-// To be caught by whoever makes the next group.
+// Raises PeerFailed, which the creator of the next group catches in order to agree again.
 void Membership::begin_anew(int lost, const char* why) const {
   const Member& member = transport_->peers().member(lost);
   throw PeerFailed(concat("shrink: ", name_of(lost), " ", why, " while the new group was being created"),
                    member.world_rank, member.host, "");
 }
 
-// One that has come and left may have been excluded, which says nothing about the need for an agreement.
+// Whether a rank has left without joining the agreement. One that joined first may have been excluded, which says
+// nothing about the need for an agreement.
 bool Membership::has_absent_left(const Waiting& waiting) const {
   for (int place = 0; place < int(members_.size()); ++place)
     if (!waiting.came().contains(place) && transport_->peers().has_closed(members_[size_t(place)])) return true;
@@ -134,14 +135,14 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
   const double pause = std::max(timers::kBatchPerMember * double(members_.size()),
                                 timers::kBatchPerSharer * sharers(transport_->peers()));
   double looked = 0;
-  bool quiet = false;  // all that has come was read: who has ended may have said more before
+  bool quiet = false;  // All letters were read, which matters since a dead rank may have sent some.
   while (!consensus.members()) {
     if (const double now = Deadline::now(); quiet && now - looked > look) {
       looked = now;
       if (deadline.passed()) agreement.expire();
       agreement.look(election, now);
       const bool is_needless = optional && has_absent_left(waiting);
-      // Only after the look: those who went on without this rank have said so before they left.
+      // This comes after the probe, since ranks that went on without this one have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
       agreement.report(now);
       if (consensus.members()) return;
@@ -215,14 +216,14 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
   return all;
 }
 
-// Sends the bytes to some members, and returns those of others. Both are given by their places.
+// Sends the bytes to the members `to`, and returns those of the members `from`. Both are given by index.
 std::map<int, std::string> Membership::exchange(const Ranks& to, const std::string& bytes, const Ranks& from,
                                                 Deadline deadline) {
   for (const int place : from) mailbox_.listen_to(members_[size_t(place)]);
   for (const int place : to) mailbox_.send(members_[size_t(place)], generation_, Kind::gathered, bytes);
   Ranks partners = from;
   partners.insert(to.begin(), to.end());
-  // What is on its way from here moves on only while this rank is here, too.
+  // Outgoing letters advance only while this rank stays in this loop, so it waits for them too.
   const auto is_open = [&](int place) {
     return (from.contains(place) && gathered_[place].empty()) || !mailbox_.has_sent(members_[size_t(place)]);
   };

@@ -1,5 +1,5 @@
-// The ranks of a group that has lost some, until the next group is made: they agree on who goes on, and tell each other
-// what that takes. docs/membership-protocol.md says what holds.
+// Recovery after a group has lost ranks: the survivors agree on who continues, and exchange what the next group needs.
+// docs/internals/membership.md says what holds.
 #pragma once
 #include <cstdint>
 #include <deque>
@@ -16,29 +16,30 @@ namespace pycoll::elastic {
 
 class Membership {
  public:
-  // Of all ranks of the transport, which nothing else uses from now on. They are generation 0.
+  // Takes over a transport, which nothing else may use from now on. All its ranks form generation 0.
   explicit Membership(std::shared_ptr<Transport> transport);
-  // The others see that this rank takes part no more.
+  // Leaves the group, which the other ranks notice.
   ~Membership() { leave(); }
   void leave() { transport_->peers().leave(); }
 
-  // How often the members have changed.
+  // Returns how often the members have changed.
   uint32_t generation() const { return generation_; }
-  // As ranks of the transport, ascending.
+  // Returns the members as ranks of the transport, ascending.
   const std::vector<int>& members() const { return members_; }
-  // Whether some who are not members any more may live, and not know it yet.
+  // Whether some former members may be alive and not know yet that they were excluded.
   bool has_strays() const { return has_strays_; }
-  // Messages that came too late for what they were about.
+  // Returns how many messages were dropped because they came too late.
   uint64_t dropped() const { return dropped_; }
 
-  // The members agree on those who go on, and these are the members from then on. Whoever has not come by the deadline
-  // is left out. Raises PartitionLost if the others go on without this rank, or if it has no quorum at the deadline, or
-  // once the silences that keep it from one have lasted `healing` seconds.
-  // optional: ranks that have no need of the agreement leave instead. If too few are there once one has, or at the
-  // deadline, that is no partition, and Timeout is raised.
+  // Agrees on the next generation's members. A rank that has not arrived by the deadline is left out. Raises
+  // PartitionLost if the others continue without this rank, or if it has no quorum at the deadline, or once the
+  // silences that keep it from one have lasted `healing` seconds.
+  //
+  // With `optional`, ranks that do not need the agreement leave instead. If too few are present once one has left, or
+  // at the deadline, that is no partition, and Timeout is raised.
   void agree(Deadline deadline, double healing, bool optional = false);
-  // Every member's bytes, in their order. Raises PeerFailed if one of them is lost, or has given up on this generation:
-  // then it is time to agree again.
+  // Returns every member's bytes, in member order. Raises PeerFailed if one is lost or has given up on this generation,
+  // after which the ranks have to agree again.
   std::vector<std::string> allgather(const std::string& mine, Deadline deadline);
 
  private:
@@ -76,10 +77,10 @@ class Membership {
   Mailbox mailbox_;
   uint32_t generation_ = 0;
   std::vector<int> members_;
-  // How these were agreed on, for members that have not heard of it.
+  // The last agreement, kept to answer members that have not learned its result.
   std::optional<Election> last_;
-  std::deque<Letter> early_;                         // about what this rank has not come to
-  std::map<int, std::deque<std::string>> gathered_;  // of each member, what was not asked for yet
+  std::deque<Letter> early_;                         // letters for a step that this rank has not reached
+  std::map<int, std::deque<std::string>> gathered_;  // by member, the allgather payloads not yet consumed
   uint64_t dropped_ = 0;
   bool has_strays_ = false;
 };

@@ -7,9 +7,9 @@
 namespace pycoll::elastic {
 namespace {
 
-constexpr int64_t kSearchSteps = 1 << 23;  // words of rows that are read before the search stops going back
+constexpr int64_t kSearchSteps = 1 << 23;  // the bitset words read before the search stops backtracking
 
-// Branch and bound for the heaviest ranks with no silence between them.
+// A branch-and-bound search for the heaviest set of ranks that all hear each other.
 class QuorumSearch {
  public:
   QuorumSearch(const Losses& losses, const Weights& weights)
@@ -28,7 +28,7 @@ class QuorumSearch {
     return sum;
   }
 
-  // The rank that is silent to most of these, and of several the highest; -1 if all hear each other.
+  // Returns the rank that is cut off from most of these, the highest in a tie, or -1 if all hear each other.
   int find_worst(const RankBits& ranks) {
     int worst = -1, most = 1;
     ranks.each([&](int rank) {
@@ -38,7 +38,7 @@ class QuorumSearch {
     return worst;
   }
 
-  // The best among these ranks, if it weighs at least so much.
+  // Returns the best set among these ranks, if it weighs at least `least`.
   std::optional<RankBits> find_best(const RankBits& ranks, int64_t least) {
     const int64_t all = weigh(ranks);
     if (all < least) return {};
@@ -71,7 +71,7 @@ class QuorumSearch {
     return !out || weigh(*in) > least || in->has_lower_ranks(*out) ? in : out;
   }
 
-  // Those of `ranks` to which a chain of silences leads from `first`.
+  // Returns the ranks in `ranks` that a chain of silences connects to `first`.
   RankBits connected(int first, const RankBits& ranks) const {
     RankBits part = none_, fresh = none_;
     for (fresh.insert(first); !fresh.empty();) {
@@ -85,7 +85,7 @@ class QuorumSearch {
 
   const Weights& weights_;
   const RankBits none_;
-  std::vector<RankBits> silent_;  // of each rank: those that it does not hear, or that do not hear it
+  std::vector<RankBits> silent_;  // by rank: those that it does not hear, or that do not hear it
   int64_t steps_ = 0;
 };
 

@@ -1,4 +1,4 @@
-// A set of ranks with a bit for each: what a thousand ranks say of each other has to fit into one message.
+// A bitset of ranks, compact enough that a thousand ranks' reports on each other fit into one message.
 #pragma once
 #include <bit>
 #include <compare>
@@ -8,11 +8,11 @@
 
 namespace pycoll::elastic {
 
-// Sets that are combined or compared are of the same size.
+// A bitset of ranks. Sets that are combined or compared must have the same size.
 class RankBits {
  public:
   RankBits() = default;
-  // Empty, with room for ranks 0 to size - 1.
+  // Creates an empty set with room for ranks 0 to size - 1.
   explicit RankBits(int size) : words_(size_t(size + 63) / 64) {}
 
   bool contains(int rank) const { return (words_[size_t(rank) / 64] >> (rank % 64)) & 1; }
@@ -56,7 +56,7 @@ class RankBits {
       if ((words_[i] ^ other.words_[i]) & range.words_[i]) return false;
     return true;
   }
-  // True if the lowest rank that is in only one of the two is in this one.
+  // Whether the lowest rank that is in only one of the two is in this one.
   bool has_lower_ranks(const RankBits& other) const {
     for (size_t i = 0; i < words_.size(); ++i)
       if (const uint64_t differ = words_[i] ^ other.words_[i]) return (words_[i] >> std::countr_zero(differ)) & 1;

@@ -1,4 +1,4 @@
-// The times of an agreement: when a rank counts as silent, how long a network may take to heal, and when this rank
+// The timeouts of an agreement: when a rank counts as silent, how long a network may take to heal, and when this rank
 // gives up. Nothing here reads a clock or communicates. Times are in seconds.
 #pragma once
 #include <map>
@@ -15,21 +15,21 @@ using liveness::Sight;
 
 class Waiting {
  public:
-  // healing: how long a silence may last before it is taken to be for good.
+  // Sets up the timeouts. After `healing` seconds, a silence is considered permanent.
   Waiting(int size, double healing) : healing_(healing), came_(size) {}
 
   void note_arrival(int rank) { came_.insert(rank); }
   void note_arrivals(const RankBits& ranks) { came_ |= ranks; }
   const RankBits& came() const { return came_; }
-  // The deadline has passed: whoever has not come counts as silent, and healing is waited for no longer.
+  // Records that the deadline has passed: absent ranks count as silent, and healing is no longer awaited.
   void expire() { expired_ = true; }
   bool has_expired() const { return expired_; }
 
-  // Those who have not come, although this rank's deadline or another's has passed.
+  // Returns the ranks that have not arrived, although this rank's deadline or another's has passed.
   RankBits too_late(const Consensus& consensus, const std::vector<Sight>& sights) const;
-  // Tells the consensus what is seen of each rank. To be called every few milliseconds.
+  // Reports each rank's liveness to the consensus. Call it every few milliseconds.
   void look(Consensus& consensus, const std::vector<Sight>& sights, double now);
-  // After look(), with the same arguments: true if this rank has no quorum, and waiting will not bring one.
+  // Whether this rank has no quorum, and waiting will not bring one. Call it after look(), with the same arguments.
   bool gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const;
 
  private:
@@ -46,7 +46,7 @@ class Waiting {
   double contested_since_ = liveness::kNever;
   std::optional<double> cut_off_since_;
   std::optional<double> back_since_;  // when a quorum came back
-  std::map<int, Seen> seen_;          // of each report
+  std::map<int, Seen> seen_;          // each report's version, and when it was first seen
 };
 
 }  // namespace pycoll::elastic
