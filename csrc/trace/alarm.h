@@ -1,11 +1,11 @@
-// Wakes whoever writes flight records, from any thread and from a signal handler: a byte on a socket.
+// Wakes the writer of flight records by a byte on a socket. That works from any thread and from a signal handler.
 #pragma once
 
 namespace pycoll::trace {
 
 enum class Alarm : char { failure = 'f', signal = 's', silence = 'q' };
 
-// -1: nobody listens. With a socket, SIGUSR1 rings too, and then goes on to the handler that it had.
+// Sets the socket that the alarm writes to, or -1 for none. SIGUSR1 then rings it too, and calls its earlier handler.
 void set_alarm(int socket);
 void ring_alarm(Alarm why);
 

@@ -1,4 +1,4 @@
-// What is kept of an operation. pycoll/runtime/monitor/events.py has the same layouts. Ranks are numbers in the job.
+// The trace records of operations. pycoll/runtime/monitor/events.py has the same layouts. Ranks are world ranks.
 #pragma once
 #include <array>
 #include <bit>
@@ -8,12 +8,12 @@
 
 namespace pycoll::trace {
 
-// What is none of these is the wire: copying, and calls of the system. arrival: until all ranks have come to the
-// operation. wait: for their data after that.
+// The phases of an operation. `arrival` lasts until all ranks have entered it, and `wait` is for their data after that.
+// Time in no phase counts as the wire: copying and system calls.
 enum class Phase : uint8_t { arrival, encode, wait, reduce, decode };
 inline constexpr size_t kPhases = 5;
 
-// refused: ranks did not agree, or one had wrong arguments; they can go on.
+// How an operation ended. `refused` means that ranks disagreed or one had wrong arguments, and that they can continue.
 enum class Outcome : uint8_t { under_way, done, refused, failed };
 
 inline constexpr int32_t kNobody = -1;
@@ -21,14 +21,14 @@ using SignatureWords = std::array<uint64_t, 3>;
 
 struct Event {
   Signature signature;
-  // From 1: among the communicator's collectives, or among the messages from one rank to another.
+  // Its number from 1, among the communicator's collectives or among the messages from one rank to another.
   uint64_t sequence = 0;
   Ticks enqueued = 0, started = 0;
-  Ticks blocked = 0;  // since when the program has waited for it; 0: it has not
+  Ticks blocked = 0;  // when the program began to wait for it, or 0
   Ticks ended = 0;
   std::array<Ticks, kPhases> phases{};
   uint64_t wire_bytes = 0;
-  int32_t late = kNobody;     // who was waited for to come
+  int32_t late = kNobody;     // the rank that arrived last
   int32_t awaited = kNobody;  // whose data were waited for the longest; the peer of a message
   uint32_t codec = 0;         // index in Trace::codecs()
   Algo algo = Algo::automatic;
@@ -43,7 +43,7 @@ struct Event {
 };
 static_assert(sizeof(Event) == 128);
 
-// The word of an Event that has `late` and `awaited`; the one that has `codec` and what follows.
+// These pack two words of an Event: the one with `late` and `awaited`, and the one with `codec` and what follows.
 static_assert(std::endian::native == std::endian::little);
 constexpr uint64_t peers_word(int32_t late, int32_t awaited) {
   return uint32_t(late) | uint64_t(uint32_t(awaited)) << 32;
@@ -54,9 +54,9 @@ constexpr uint64_t last_word(uint32_t codec, Algo algo, Outcome outcome) {
 
 // All messages of one collective that went to one peer, or came from it.
 struct Transfer {
-  uint64_t sequence = 0;  // of the collective
+  uint64_t sequence = 0;  // the collective's number
   uint64_t bytes = 0;
-  Ticks met = 0;    // when all ranks had come to it
+  Ticks met = 0;    // when all ranks had arrived
   Ticks ended = 0;  // when the last message was posted, or had come
   Ticks wait = 0;
   int32_t peer = kNobody;

@@ -5,8 +5,8 @@
 namespace pycoll::trace {
 namespace {
 
-constexpr size_t kMostTransfers = 64;   // of a collective; those with further peers are not kept
-constexpr size_t kLeastTransfer = 256;  // bytes: less is what ranks need to agree
+constexpr size_t kMostTransfers = 64;   // per collective; transfers with further peers are dropped
+constexpr size_t kLeastTransfer = 256;  // bytes; shorter transfers are only the handshake
 
 }  // namespace
 
@@ -21,7 +21,7 @@ void Phases::begin(const Event& event) {
 
 const std::vector<Transfer>& Phases::end() {
   current = nullptr;
-  if (wait_begin_ > wait_end_) end_wait(awaiting());  // it has raised
+  if (wait_begin_ > wait_end_) end_wait(awaiting());  // The wait has raised.
   all_came();
   std::erase_if(transfers_, [](const Transfer& each) { return each.bytes < kLeastTransfer || !each.ended; });
   for (Transfer& each : transfers_) each.met = met_;

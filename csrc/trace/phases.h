@@ -1,4 +1,4 @@
-// Where the time of the collective under way goes. Kernels and transports say so without knowing whose it is.
+// Attributes the time of the current collective to phases. Kernels and transports report it through a thread-local.
 #pragma once
 #include <atomic>
 #include <vector>
@@ -9,36 +9,37 @@ namespace pycoll::trace {
 
 class Phases {
  public:
-  // Of this thread's collective. Null if there is none, or it is so short that reading the clock would show.
+  // The phases of this thread's collective. It is null if there is none, or if that is so short that reading the clock
+  // would show.
   static constinit thread_local Phases* current;
 
   void begin(const Event& event);
   Event& event() { return event_; }
-  // Those that had data.
+  // Ends the collective, and returns its transfers that carried data.
   const std::vector<Transfer>& end();
 
-  // Stands still for the time that add() is given: so a phase within another is not counted twice.
+  // Returns a clock that excludes the time given to add(), so that a nested phase is not counted twice.
   Ticks clock() const { return ticks() - counted_; }
   void add(Phase phase, Ticks span) {
     event_[phase] += span;
     counted_ += span;
   }
-  // Nanoseconds of processor time in encode and decode.
+  // Adds nanoseconds of processor time in encode and decode.
   void add_codec_time(int64_t nanoseconds) { codec_time_ += nanoseconds; }
   int64_t codec_time() const { return codec_time_; }
-  // The collective has been suspended for so long, while the thread ran others or waited for older ones.
+  // Excludes time in which the collective was suspended, while the thread ran others or waited for older ones.
   void exclude(Ticks span);
   Ticks excluded() const { return excluded_; }
-  // All ranks have come: the waits so far were for that.
+  // Records that all ranks have arrived, and counts the waits so far as arrival time.
   void all_came();
 
   void posted(int peer, bool incoming, size_t bytes);
   void begin_wait(int peer);
-  // peer: who it turned out to be.
+  // Ends a wait. `peer` is the rank that it turned out to be for.
   void end_wait(int peer);
-  // The wait that has just ended was for a message from there.
+  // Attributes the wait that has just ended to a message from `peer`.
   void received(int peer);
-  // For any thread.
+  // Returns the peer that is being waited for. Any thread may call it.
   int awaiting() const { return awaiting_.load(std::memory_order_relaxed); }
 
  private:
@@ -52,7 +53,7 @@ class Phases {
   std::vector<Transfer> transfers_;
 };
 
-// Its lifetime is spent in a phase.
+// A guard that attributes its lifetime to a phase.
 class Span {
  public:
   explicit Span(Phase phase) : phase_(phase), begin_(phases_ ? phases_->clock() : 0) {}

@@ -1,4 +1,4 @@
-// For how long the calling thread has had a core. To ask is a system call, so an answer is kept for a while.
+// The CPU time of the calling thread. Reading it is a system call, so the value is cached briefly.
 #pragma once
 #include <chrono>
 #include <cstdint>
@@ -8,7 +8,7 @@ namespace pycoll::trace {
 
 inline constexpr std::chrono::microseconds kProcessorTimeStep{100};
 
-// Nanoseconds, as they were less than kProcessorTimeStep before `now`.
+// Returns the thread's CPU time in nanoseconds, as of less than kProcessorTimeStep before `now`.
 inline int64_t processor_time(std::chrono::steady_clock::time_point now) {
   static constinit thread_local std::chrono::steady_clock::time_point asked{};
   static constinit thread_local int64_t answer = 0;

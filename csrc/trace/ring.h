@@ -1,6 +1,6 @@
-// The last records of one writer, who never waits; any thread may read them meanwhile.
+// A ring of the latest records from one writer, which never waits; any thread may read them meanwhile.
 //
-// It is a sequence lock over the whole ring: a reader copies, looks again how far the writer is, and throws away what
+// It is a sequence lock over the whole ring: a reader copies, checks again how far the writer is, and throws away what
 // may have been overwritten. Records are copied as relaxed atomic words, so that there is no data race.
 #pragma once
 #include <algorithm>
@@ -18,13 +18,13 @@ namespace pycoll::trace {
 template <class Record>
 class Ring {
  public:
-  // Keeps at least so many. Pages that were never written cost nothing.
+  // Creates a ring that keeps at least `capacity` records. Pages that were never written cost nothing.
   explicit Ring(size_t capacity) : mask_(std::bit_ceil(capacity + 1) - 1), words_(new uint64_t[(mask_ + 1) * kWords]) {}
 
   void push(const Record& record) {
     std::apply([this](auto... words) { push_words(words...); }, std::bit_cast<std::array<uint64_t, kWords>>(record));
   }
-  // The same from registers: a record that is put together in memory first takes twice as long.
+  // Appends a record from registers. One that is assembled in memory first takes twice as long.
   template <class... Words>
   [[gnu::always_inline]] void push_words(Words... words) {
     static_assert(sizeof...(Words) == kWords);
@@ -37,11 +37,11 @@ class Ring {
     for (size_t word = 7; word < kWords; word += 8) __builtin_prefetch(place(index + 2) + word, 1);
   }
 
-  // Before the first push: maps the first pages now, each of which would take longer than a short collective.
+  // Maps the first pages before the first push, since each page fault would take longer than a short collective.
   void touch(size_t bytes) { std::memset(words_.get(), 0, std::min(bytes, (mask_ + 1) * sizeof(Record))); }
 
   uint64_t written() const { return written_.load(std::memory_order_acquire); }
-  // How many have been overwritten, or are about to be.
+  // Returns how many records have been overwritten, or are about to be.
   uint64_t dropped() const {
     const uint64_t all = written();
     return all - std::min(all, mask_);
@@ -51,7 +51,7 @@ class Ring {
     std::vector<Record> records;
     uint64_t next;  // the index behind the last of them
   };
-  // What is left of those from index `first` on; of these the last `most`.
+  // Returns the surviving records from index `first` on, but only the last `most` of them.
   Reading read(uint64_t first, uint64_t most) const {
     const uint64_t end = written();
     first = std::clamp(first, end - std::min({end, most, mask_}), end);

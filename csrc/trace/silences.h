@@ -9,14 +9,14 @@ namespace pycoll::trace {
 // The latest silence of a rank.
 struct Silence {
   enum class State : uint8_t { silent, heard, lost };
-  int rank;  // in the job
+  int rank;  // the world rank
   std::string host;
   State state = State::silent;
-  double seconds = 0;  // that it has lasted
-  uint64_t count = 0;  // of this rank's silences
+  double seconds = 0;  // how long it has lasted
+  uint64_t count = 0;  // how often this rank has been silent
 };
 
-// Both ring the alarm. seconds: for which it has been silent already.
+// Records the start or end of a silence, and rings the alarm. `seconds` is how long the rank has been silent already.
 void begin_silence(int rank, const std::string& host, double seconds);
 void end_silence(int rank, Silence::State how);
 std::vector<Silence> silences();

@@ -15,21 +15,21 @@ struct Series {
     uint32_t codec;
     Kind kind;
     Algo algo;
-    uint16_t size_log2;  // of the bytes, rounded down
+    uint16_t size_log2;  // log2 of the bytes, rounded down
   } key;
-  // codec_time: of a processor. exposed: for how long the program has waited.
+  // The indices of `sums`. `codec_time` is CPU time, and `exposed` is the time for which the program has waited.
   enum { calls, bytes, wire_bytes, codec_time, time, exposed, first_phase, kSums = first_phase + kPhases };
   std::array<int64_t, kSums> sums;
 };
 
 class Totals {
  public:
-  // ranks: more than any member's number in the job.
+  // Creates empty totals. `ranks` exceeds every member's world rank.
   explicit Totals(size_t ranks) : waited_for_(ranks + 1) {}
 
-  // excluded: as Phases::excluded(). So collectives that overlap count no time twice.
+  // Adds an event without its `excluded` time (Phases::excluded()), so overlapping collectives count no time twice.
   void add(const Event& event, Ticks excluded = 0);
-  // The same in parts, for a short collective. Those that follow go to the series that is selected.
+  // Selects the series to which the next three methods add. Short collectives use these instead of add().
   void select(const SignatureWords& signature, uint32_t codec, Algo algo) {
     if (signature[0] != signature_[0] || signature[1] != signature_[1] || codec != codec_ || algo != algo_ || !sums_)
       find(signature, codec, algo);
@@ -45,11 +45,11 @@ class Totals {
   void add_codec_time(int64_t nanoseconds) { increase((*sums_)[Series::codec_time], nanoseconds); }
   void add_arrival(int late, Ticks span) {
     increase((*sums_)[Series::first_phase], span);
-    increase(waited_for_[size_t(late - kNobody)], span);  // no branch: who comes last is a matter of chance
+    increase(waited_for_[size_t(late - kNobody)], span);  // There is no branch, since the last rank is unpredictable.
   }
 
   std::vector<Series> series() const;
-  // Nanoseconds until each rank had come, by its number in the job.
+  // Returns the nanoseconds spent waiting for each rank to arrive, by world rank.
   std::vector<int64_t> waited_for() const;
 
  private:
@@ -60,14 +60,14 @@ class Totals {
   }
   void find(const SignatureWords& signature, uint32_t codec, Algo algo);
 
-  // What is selected.
+  // The selected series.
   SignatureWords signature_{};
   uint32_t codec_ = 0;
   Algo algo_ = Algo::automatic;
   int64_t bytes_ = 0;
   Sums* sums_ = nullptr;
 
-  std::vector<Sum> waited_for_;  // nobody first
+  std::vector<Sum> waited_for_;  // Index 0 stands for kNobody.
   mutable std::mutex mutex_;     // for a new series, and for readers
   std::map<uint64_t, Sums> all_;
 };

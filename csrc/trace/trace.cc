@@ -8,7 +8,7 @@ namespace pycoll::trace {
 uint32_t Trace::index_of(const std::string& codec) {
   const auto found = std::find(codecs_.begin(), codecs_.end(), codec);
   if (found != codecs_.end()) return uint32_t(found - codecs_.begin());
-  // A schedule may make a new one for every step: then they go by their first word.
+  // A schedule may create a new codec for every step, so beyond this many only a name's first word counts.
   constexpr size_t kMostCodecs = 32;
   const size_t space = codec.find(' ');
   if (codecs_.size() >= kMostCodecs && space != codec.npos) return index_of(codec.substr(0, space));

@@ -1,7 +1,7 @@
 // The events of one communicator on one rank: the one source of timelines, metrics and flight records.
 //
 // Written by whichever thread runs the communicator's operations, without a lock; read by any, also after the
-// communicator is gone. A short collective reads the clock twice, and is all arrival.
+// communicator is gone. A short collective reads the clock twice, and counts entirely as arrival time.
 #pragma once
 #include <exception>
 #include <string>
@@ -17,23 +17,23 @@ class Trace {
  public:
   static constexpr size_t kMostOpen = 16;  // collectives that have begun and not ended
 
-  // ranks: more than any member's number in the job.
+  // Creates a trace of `capacity` events. `ranks` exceeds every member's world rank.
   Trace(size_t capacity, size_t ranks) : events_(capacity), transfers_(2 * capacity), totals_(ranks) {
     events_.touch(128 << 10);  // for the first thousand events
   }
 
   // ---- A collective, in this order
 
-  // From here on it counts, and others see it.
+  // Begins a collective, which is counted and visible to readers from now on.
   void begin(const Signature& signature, Ticks started) {
     signature_ = std::bit_cast<SignatureWords>(signature);
     started_ = started;
     begun_.push_words(signature_[0], signature_[1], signature_[2], started);
     late_ = kNobody;
   }
-  // Unless it is short. codec: "" if it has none.
+  // Starts timing the phases, which a short collective skips. `codec` is "" if there is none.
   void time_phases(Algo algo, const std::string& codec);
-  // Where another one runs than time_phases() was told.
+  // Corrects the algorithm, if another one runs than time_phases() was told.
   void set_algorithm(Algo algo) {
     if (timed_) timed_->event().algo = algo;
   }
@@ -43,13 +43,13 @@ class Trace {
     timed_->all_came();
     timed_->event().late = last;
   }
-  // Collectives that overlap are timed, and end in order. This changes the one that the other functions are about, and
-  // returns the former. Either may be null.
+  // Makes another of the overlapping collectives the current one, and returns the former; either may be null.
+  // Overlapping collectives are always timed, and end in order.
   Phases* switch_to(Phases* collective) {
     Phases::current = collective;
     return std::exchange(timed_, collective);
   }
-  // Does nothing unless one has begun. enqueued: 0 if it has run on the program's thread, which was blocked all along.
+  // Ends the current collective, if there is one. `enqueued` is 0 if it ran on the program's thread, which it blocked.
   [[gnu::always_inline]] void end(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes) {
     if (timed_) return end_timed(outcome, enqueued, blocked, wire_bytes);
     const uint64_t sequence = begun();
@@ -66,30 +66,30 @@ class Trace {
 
   // ---- All else
 
-  // A send or receive that has ended.
+  // Records a send or receive that has ended.
   void add(const Event& event);
-  // One that the program has been waiting for a while; an Event of no kind: there is none any more.
+  // Publishes a message for which the program has been waiting a while. An Event without a kind clears it.
   void show_message(const Event& event) { message_.push(event); }
-  // Keeps the sentence, and rings the alarm.
+  // Stores the error's text, and rings the alarm.
   void note_failure(const std::exception_ptr& error);
 
   std::atomic<int> queued{0};             // calls that wait for the engine's thread
   std::atomic<uint64_t> asynchronous{0};  // the sequence of the oldest collective on that thread
-  std::atomic<Ticks> blocked_since{0};    // the program waits for one of these calls; 0: it does not
+  std::atomic<Ticks> blocked_since{0};    // since when the program has waited for such a call, or 0
   std::atomic<bool> closed{false};
-  bool paused = false;  // collectives are left out: for measuring what all this costs
+  bool paused = false;  // Collectives are not traced, in order to measure the cost of tracing.
 
   // ---- Reading
 
   const Ring<Event>& events() const { return events_; }
   const Ring<Transfer>& transfers() const { return transfers_; }
   const Totals& totals() const { return totals_; }
-  // Collectives so far.
+  // These count the collectives that have begun, and ended.
   uint64_t begun() const { return begun_.written(); }
   uint64_t ended() const { return ended_.load(std::memory_order_acquire); }
-  // The collectives that have begun and not ended, and the message that is shown.
+  // Returns the collectives that have begun and not ended, and the message published by show_message().
   std::vector<Event> under_way() const;
-  // The first is "".
+  // Returns the codec names that Event::codec indexes. The first is "".
   std::vector<std::string> codecs() const;
   struct LastFailure {
     std::string sentence;
@@ -111,7 +111,7 @@ class Trace {
   uint32_t index_of(const std::string& codec);
   void end_timed(Outcome outcome, Ticks enqueued, Ticks blocked, uint64_t wire_bytes);
 
-  // Of the collective under way.
+  // The state of the current collective.
   SignatureWords signature_{};
   Ticks started_ = 0;
   int late_ = kNobody;
@@ -122,7 +122,7 @@ class Trace {
   Ring<Event> events_, message_{3};
   Ring<Transfer> transfers_;
   Totals totals_;
-  // Open collectives take these in turn. One that is alone takes the first, which is likely to be in the cache.
+  // The phases of open collectives, used in rotation. A lone one takes the first, which is likely to be in the cache.
   std::array<Phases, kMostOpen> phases_;
   std::atomic<uint64_t> first_open_{0};  // the sequence that has taken the first
   mutable std::mutex mutex_;             // for changes to what follows, and for readers
@@ -130,7 +130,7 @@ class Trace {
   LastFailure failure_;
 };
 
-// Of an operation that has raised this.
+// Returns the outcome of an operation that has raised `error`.
 Outcome outcome_of(const std::exception_ptr& error);
 
 }  // namespace pycoll::trace
