@@ -13,7 +13,7 @@ namespace pycoll::records {
 class Arena {
  public:
   Arena() = default;
-  // Begins as zeros. Pages take memory only once they are written.
+  // Allocates zeroed memory. Pages take memory only once they are written.
   explicit Arena(size_t bytes) : bytes_(bytes) {
     if (!bytes) return;
     void* got = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -32,7 +32,7 @@ class Arena {
   }
   char* data() const { return data_; }
   size_t bytes() const { return bytes_; }
-  // Gives the pages back: all is zero again.
+  // Returns the pages to the kernel, which zeroes the arena.
   void clear() {
     if (data_) madvise(data_, bytes_, MADV_DONTNEED);
   }

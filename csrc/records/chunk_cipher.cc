@@ -27,7 +27,7 @@ class Gcm {
   Gcm(const Gcm&) = delete;
   Gcm& operator=(const Gcm&) = delete;
 
-  // One chunk. Its tag lies behind `to`: it is written there, or compared.
+  // Encrypts or decrypts one chunk. Its tag follows `to`, and is written or verified there.
   bool apply(uint64_t number, const char* from, char* to) {
     constexpr int kGetTag = 0x10, kSetTag = 0x11;  // EVP_CTRL_AEAD_GET_TAG, EVP_CTRL_AEAD_SET_TAG
     Octet nonce[12] = {};

@@ -20,9 +20,9 @@ class ChunkCipher {
   ChunkCipher(const ChunkCipher&) = delete;
   ChunkCipher& operator=(const ChunkCipher&) = delete;
 
-  // The next chunks of the file, as they are stored. `plain` is a whole number of them.
+  // Encrypts the file's next chunks, and returns them as they are stored. `plain` holds a whole number of chunks.
   std::string encrypt(std::string_view plain);
-  // Decrypts in place the stored chunks from number `first` on. Returns how many came before one that is not genuine.
+  // Decrypts in place the stored chunks from number `first` on. Returns the number before the first inauthentic one.
   size_t decrypt(uint64_t first, std::string& stored) const;
   uint64_t chunks() const { return chunks_; }  // encrypted so far
 

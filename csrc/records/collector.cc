@@ -56,8 +56,8 @@ void Collector::merge_from(size_t first, int level) {
   }
 }
 
-// The end of the runs that can be merged at once with `first`: their largest records fit in memory together. Sets are
-// not limited, since their union is held in memory anyway.
+// Returns the end of the runs that can be merged at once with `first`: their largest records fit in memory together.
+// Sets are not limited, since their union is held in memory anyway.
 size_t Collector::end_of_merge(size_t first) const {
   size_t end = first, bytes = 0;
   for (; end < runs_.size(); ++end) {
@@ -146,7 +146,7 @@ void Collector::finish() {
   if (!groups_.empty()) {
     const size_t before = spilled_;
     drain();
-    if (runs_.size() == 1 && before == 0) spilled_ = 0;  // it never was full
+    if (runs_.size() == 1 && before == 0) spilled_ = 0;  // The memory was never full.
   }
   groups_ = Groups(fold_, order_, 0);
 }

@@ -15,40 +15,40 @@ namespace pycoll::records {
 
 class Collector {
  public:
-  // `around` calls the function that it is given, which takes long: Python's lock can be released meanwhile.
+  // A wrapper around long-running work, which may release Python's lock while it calls the given function.
   using Around = std::function<void(const std::function<void()>&)>;
   Collector(
       Fold fold, Order order, size_t bytes, Folder folder,
       Around around = [](const std::function<void()>& work) { work(); });
 
-  // Each raises InvalidArgument for a key of another type than the first one's.
+  // Adds a record. Raises InvalidArgument if the key's type differs from the first key's.
   void add(const Key& key, Number x);
   void add(const Key& key, uint64_t id);
   void add(const Key& key, std::string_view value);
-  // (word, 1) for each word of the text.
+  // Adds (word, 1) for each word of the text.
   void add_words(std::string_view text);
-  // (word, position of its line) for each word; a line's position is that of its first byte, the text's being `first`.
+  // Adds (word, offset of its line) for each word. The text itself starts at byte offset `first`.
   void add_positions(std::string_view text, uint64_t first);
 
   // Writes what is left in memory to a last run, and frees the memory.
   void finish();
   // Takes more records after finish().
   void resume() { groups_ = Groups(fold_, order_, bytes_); }
-  // Merges all runs to one, where a reader has no room for a buffer a run.
+  // Merges all runs into one, for a reader that has no room for one buffer per run.
   void compact();
-  // May be called from another thread: the call under way and all later ones raise an Error soon.
+  // Makes the current call and all later ones raise an Error soon. Another thread may call it.
   void stop() { stopped_ = true; }
   const std::vector<std::unique_ptr<Run>>& runs() const { return runs_; }
-  // Of all runs: bytes in each bucket, and what lies in some of them, or between two keys (see Run).
+  // These query all runs: for the bytes per bucket, the records of some buckets, and those between two keys (see Run).
   std::array<uint64_t, kBuckets> bucket_bytes() const;
   std::vector<Segments> of_buckets(const std::vector<bool>& wanted) const;
   std::vector<Segments> between(const Key* from, const Key* to) const;
   uint64_t records() const { return records_; }  // added so far
   size_t spilled() const { return spilled_; }    // bytes written so far because memory was full
-  const Kinds& kinds() const { return kinds_; }  // of what was added
+  const Kinds& kinds() const { return kinds_; }  // the types of the records added
 
  private:
-  static constexpr size_t kMostRuns = 64;  // of a level; as many are merged to one of the next level
+  static constexpr size_t kMostRuns = 64;  // runs of one level that are merged into one of the next
   template <class Value>
   void add_hashed(const Key& key, uint64_t hash, const Value& value);
   template <class Value>
@@ -65,7 +65,7 @@ class Collector {
   Around around_;
   Groups groups_;
   Kinds kinds_;
-  int key_type_ = -1;  // of the first key
+  int key_type_ = -1;  // that of the first key
   std::atomic<bool> stopped_ = false;
   std::vector<std::unique_ptr<Run>> runs_;
   uint64_t records_ = 0;

@@ -19,19 +19,19 @@ constexpr size_t kChunksAtOnce = 24;  // Their buffers stay below the size that 
 int open_unnamed(const std::string& folder) {
   const int fd = open(folder.c_str(), O_TMPFILE | O_RDWR | O_CLOEXEC, 0600);
   if (fd >= 0) return fd;
-  std::string path = folder + "/pycoll-XXXXXX";  // a file system without O_TMPFILE
+  std::string path = folder + "/pycoll-XXXXXX";  // the fallback for a file system without O_TMPFILE
   const int named = mkostemp(path.data(), O_CLOEXEC);
   PYCOLL_CHECK(named >= 0, "mapreduce: cannot write to ", folder, ": ", std::strerror(errno));
   unlink(path.c_str());
   return named;
 }
 
-// The number makes it differ at any other place in the file.
+// Returns a chunk's checksum plus its number, so that a misplaced chunk fails the check.
 uint32_t checksum_of_chunk(size_t number, const char* chunk) {
   return kernels::checksum(std::as_bytes(std::span(chunk, kChunk))) + uint32_t(number);
 }
 
-// Whole chunks from number `first` on, each followed by its checksum.
+// Returns whole chunks from number `first` on, each followed by its checksum.
 std::string with_checksums(size_t first, std::string_view plain) {
   std::string stored;
   stored.reserve(plain.size() / kChunk * kChecked);
@@ -42,7 +42,7 @@ std::string with_checksums(size_t first, std::string_view plain) {
   return stored;
 }
 
-// How many stored chunks come before one whose checksum does not match.
+// Returns how many stored chunks come before one whose checksum does not match.
 size_t intact_chunks(size_t first, std::string_view stored) {
   size_t done = 0;
   for (; done < stored.size() / kChecked; ++done) {

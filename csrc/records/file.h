@@ -1,4 +1,4 @@
-// A file without a name. Appended to, and read at any place. Each chunk has a checksum, or is encrypted.
+// An unnamed temporary file, which is appended to and read at any offset. Each chunk has a checksum, or is encrypted.
 #pragma once
 #include <memory>
 #include <string>
@@ -11,7 +11,7 @@ namespace pycoll::records {
 
 enum class Storage { plain, encrypted };
 
-// Where files are made, and how they are stored.
+// The directory in which files are created, and whether they are encrypted.
 struct Folder {
   Folder(std::string path, Storage storage = Storage::plain) : path(std::move(path)), storage(storage) {}
   Folder(const char* path) : Folder(std::string(path)) {}
@@ -26,7 +26,7 @@ class File {
   File(const File&) = delete;
   File& operator=(const File&) = delete;
   void append(std::string_view bytes);
-  size_t read(size_t from, char* to, size_t bytes) const;  // raises if there are fewer, or they are not genuine
+  size_t read(size_t from, char* to, size_t bytes) const;  // raises if the bytes are missing or damaged
   size_t bytes() const { return bytes_; }
 
  private:

@@ -12,7 +12,7 @@ namespace {
 constexpr size_t kFirstSlots = 1 << 12;
 constexpr size_t kMostChunk = 1 << 10;
 
-struct Place {  // of an entry; drain() sorts these
+struct Place {  // an entry's sort key and location; drain() sorts these
   uint64_t token;
   uint32_t entry;
 };
@@ -204,7 +204,7 @@ void Groups::drain(Run& run, const std::atomic<bool>& stopped) {
   std::sort(places, places + count, [&](const Place& a, const Place& b) {
     if (a.token != b.token) return a.token < b.token;
     const Key x = key(a), y = key(b);
-    return x == y ? a.entry < b.entry : behind_token(x, y);  // values of a key in the order in which they came
+    return x == y ? a.entry < b.entry : behind_token(x, y);  // A key's values keep their insertion order.
   });
   std::string room;
   for (size_t i = 0; i < count; ++i) {

@@ -1,5 +1,5 @@
-// Records on their way into a run, in memory of a bounded size: folded by key as they come (a hash table), or, without
-// a fold, as they are. What is full is drained: written to a run in order, and empty again.
+// A bounded in-memory buffer of records: a hash table that folds them by key or, without a fold, a plain list. When it
+// is full, it is drained: written to a run in sorted order, and emptied.
 #pragma once
 #include <atomic>
 #include <cstdint>
@@ -14,21 +14,21 @@ namespace pycoll::records {
 
 class Groups {
  public:
-  // Never holds more than `bytes`, the order of what is drained included.
+  // Creates a buffer that never uses more than `bytes`, including the array that drain() sorts.
   Groups(Fold fold, Order order, size_t bytes);
 
-  // Each returns false if there is no room: the caller drains, and adds the record again. The fold says which of the
-  // three to call.
+  // Adds a record, or returns false if there is no room, so that the caller drains and retries. The fold decides which
+  // overload to call.
   bool add(const Key& key, uint64_t hash, Number x);
   bool add(const Key& key, uint64_t hash, uint64_t id);
   bool add(const Key& key, std::string_view value);  // without a fold
 
-  // Both bring into the cache what add() will read: first the key's slot, then the entry that the slot points to.
+  // These prefetch what add() will read: first the key's slot, then the entry that the slot points to.
   void prefetch(uint64_t hash) const { __builtin_prefetch(&slots()[hash & mask_]); }
   void prefetch_entry(uint64_t hash) const { __builtin_prefetch(arena_.data() + slots()[hash & mask_].entry * kUnit); }
 
   bool empty() const { return !count_; }
-  size_t most_record() const;                              // bytes of key and value together
+  size_t most_record() const;                              // the largest key and value together, in bytes
   void drain(Run& run, const std::atomic<bool>& stopped);  // raises once it is stopped
 
  private:
@@ -37,21 +37,21 @@ class Groups {
   struct Slot {
     uint32_t hash, entry;
   };
-  // In the arena, the key behind it.
+  // A record's header in the arena, which its key follows.
   struct Entry {
     uint32_t key_bytes;
     uint8_t key_type;
-    bool real;       // of a number
-    bool unordered;  // of a set: its numbers did not ascend; where one did not, a difference of 0 starts a new sequence
+    bool real;       // The number is a double.
+    bool unordered;  // The set's numbers did not ascend; a difference of 0 starts each new sequence.
     union {
       int64_t whole;
       double value;
       struct {
         uint32_t first, last;
-      } chunks;              // of a set
+      } chunks;              // the chunk list of a set
       uint32_t value_bytes;  // without a fold: the value lies behind the key
     };
-    uint64_t id;  // the last of a set
+    uint64_t id;  // the last number added to a set
   };
   struct Chunk {
     uint32_t next;
@@ -64,9 +64,9 @@ class Groups {
     return reinterpret_cast<T*>(arena_.data() + place * kUnit);
   }
   char* key_of(Entry* entry) const { return reinterpret_cast<char*>(entry + 1); }
-  uint32_t allocate(size_t bytes);  // 0: no room
+  uint32_t allocate(size_t bytes);  // returns 0 if there is no room
   bool grow();
-  Entry* find(const Key& key, uint64_t hash);  // makes it if it is new; nullptr: no room
+  Entry* find(const Key& key, uint64_t hash);  // inserts a new key; returns null if there is no room
   bool append(Entry& entry, uint64_t difference);
   void put_set(const Entry& entry, std::string& to) const;
   std::string_view value_of(Entry* entry, std::string& room) const;
@@ -76,7 +76,7 @@ class Groups {
   size_t bytes_, used_ = kUnit, count_ = 0;
   Arena arena_, slots_;
   uint64_t mask_ = 0;
-  bool is_new_ = false;  // what find() gave last
+  bool is_new_ = false;  // whether the last find() inserted its key
 };
 
 }  // namespace pycoll::records

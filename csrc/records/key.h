@@ -8,7 +8,7 @@
 
 namespace pycoll::records {
 
-// What a key was in Python. Keys of different types are different keys.
+// The Python type of a key. Keys of different types are different keys.
 enum class KeyType : uint8_t { text, bytes, whole, real, tuple };
 constexpr int kKeyTypes = 5;
 constexpr const char* kTypeNames[kKeyTypes] = {"str", "bytes", "int", "float", "tuple"};
@@ -35,13 +35,13 @@ inline uint32_t load4(const char* p) {
   return x;
 }
 
-// The two halves of a product of 128 bits, folded: every bit of the result depends on all bits of both.
+// Hashes two words by folding their 128-bit product, so that every bit of the result depends on all bits of both.
 inline uint64_t mix(uint64_t a, uint64_t b) {
   const auto product = static_cast<unsigned __int128>(a) * b;
   return static_cast<uint64_t>(product) ^ static_cast<uint64_t>(product >> 64);
 }
 
-// The same on every rank: ranks are of one byte order, as everywhere in pycoll.
+// Hashes a key, with the same result on every rank, since all have one byte order.
 inline uint64_t hash_of(const Key& key) {
   constexpr uint64_t kOdd[] = {0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9};
   const char* p = key.bytes.data();
@@ -72,13 +72,13 @@ inline uint64_t token_of(Order order, const Key& key) {
   return order == Order::hash ? hash_of(key) : first_bytes(key.bytes);
 }
 
-// Of keys whose tokens are equal.
+// Whether `a` sorts before `b`, for keys whose tokens are equal.
 inline bool behind_token(const Key& a, const Key& b) {
   const int difference = a.bytes.compare(b.bytes);
   return difference ? difference < 0 : a.type < b.type;
 }
 
-// Records in order of hash lie in so many buckets; a bucket goes to one rank as a whole.
+// The number of buckets of hash-ordered records. A bucket goes to one rank as a whole.
 constexpr int kBuckets = 1024;
 constexpr int bucket_of(uint64_t hash) {
   return static_cast<int>(hash >> 54);

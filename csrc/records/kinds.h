@@ -1,4 +1,4 @@
-// What records are: the types of their keys and the kinds of their values (see value.h).
+// The set of key types and value kinds (see value.h) that occur in some records.
 #pragma once
 #include <cstdint>
 #include <string>

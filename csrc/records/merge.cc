@@ -38,7 +38,7 @@ void Merge::sink(size_t place) {
 // Replaces the record on top, which is of `source`, by the source's next one.
 void Merge::advance(size_t source) {
   Source& from = sources_[source];
-  read_ += from.record.key.bytes.size() + from.record.value.size() + 3;  // about what lengths take
+  read_ += from.record.key.bytes.size() + from.record.value.size() + 3;  // The lengths take about 3 bytes.
   if (from.reader.next(from.record)) {
     from.token = token_of(order_, from.record.key);
   } else {

@@ -11,13 +11,12 @@ namespace pycoll::records {
 
 class Merge {
  public:
-  // Reads from each with a buffer of at least `buffer` bytes.
+  // Opens the sources, each with a read buffer of up to `buffer` bytes.
   Merge(Fold fold, Order order, std::vector<Segments> sources, size_t buffer);
 
-  // The next record, valid until the next call. Without a fold: a key's records in the order of sources.
+  // Reads the next record, which is valid until the next call. Without a fold, a key's records come in source order.
   bool next(Record& record);
-  // The next `bytes` bytes of the stream, written as in a run; fewer at its end. A record may be cut by the end of a
-  // call.
+  // Writes the next `bytes` bytes of the stream, encoded as in a run, or fewer at its end. A record may span two calls.
   size_t fill(char* to, size_t bytes);
   size_t read() const { return read_; }  // bytes of records taken from the sources so far
 

@@ -1,4 +1,4 @@
-// Records in the order in which they come: what other ranks sent, or what a reduce made.
+// A file of records in arrival order: those that other ranks sent, or that a reduce produced.
 #pragma once
 #include <memory>
 #include <string>
@@ -17,18 +17,18 @@ class RecordLog {
     kinds_.add(record.key.type, record.value[0]);
     if (buffer_.size() >= kBuffer) flush();
   }
-  // A part of the stream that Merge::fill() gave.
+  // Appends a part of the stream that Merge::fill() gave.
   void append(std::string_view stream) {
     flush();
     file_->append(stream);
   }
-  // What has come so far.
+  // Returns all records so far.
   Segments segments() {
     flush();
     return {file_, {{0, file_->bytes()}}};
   }
-  uint64_t count() const { return count_; }      // of those put
-  const Kinds& kinds() const { return kinds_; }  // of those put
+  uint64_t count() const { return count_; }      // counts only the records given to put()
+  const Kinds& kinds() const { return kinds_; }  // covers only the records given to put()
 
  private:
   static constexpr size_t kBuffer = 256 << 10;

@@ -1,4 +1,4 @@
-// Records as columns, and as lines of text: what files are written from.
+// Converts records to columns or lines of text, for output files.
 #pragma once
 #include <string>
 #include <vector>
@@ -11,23 +11,23 @@ namespace pycoll::records {
 struct Columns {
   KeyType key_type = KeyType::text;
   char kind = 'n';
-  std::string keys;                 // behind one another
-  std::vector<int64_t> key_ends;    // in keys
-  std::vector<int64_t> wholes;      // kind i, and the numbers of all sets behind one another
+  std::string keys;                 // concatenated
+  std::vector<int64_t> key_ends;    // offsets in `keys`
+  std::vector<int64_t> wholes;      // kind i, or the concatenated numbers of all sets
   std::vector<double> reals;        // kind f
   std::vector<int64_t> value_ends;  // kind d: in wholes; kinds s and b: in values
   std::string values;               // kinds s and b
 };
 
-// Takes records out of a merge, some at a time.
+// Reads the records of a merge in batches.
 class Rows {
  public:
   explicit Rows(Merge& merge) : merge_(merge) {}
-  // The next records, about `bytes` bytes of them, up to one of another type or kind. No keys mean the end. as_real:
-  // whole numbers become doubles.
+  // Returns about `bytes` bytes of records, stopping before one of another type or kind. An empty result means the end.
+  // With `as_real`, integers become doubles.
   Columns columns(size_t bytes, bool as_real);
-  // The next records as lines of key, tab, value, about `bytes` bytes; "" means the end. Raises InvalidArgument for a
-  // value that has no text.
+  // Returns the next records as lines of key, tab, value, about `bytes` bytes; "" means the end. Raises InvalidArgument
+  // for a value that has no text.
   std::string lines(size_t bytes);
   bool next(Record& record);
   uint64_t taken() const { return taken_; }

@@ -170,7 +170,7 @@ std::array<uint64_t, kBuckets> Run::bucket_bytes() const {
   return bytes;
 }
 
-// The place of the first record whose key is not before `key`. Reads on from the last sampled key before it.
+// Returns the offset of the first record whose key is not before `key`. Reads on from the last sampled key before it.
 size_t Run::find(const Key& key) const {
   const auto before = [&](const Key& a) { return behind_token(a, key); };
   // A sampled key that was cut, and begins as `key` does, may lie on either side: it does not count as before.

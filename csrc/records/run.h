@@ -1,5 +1,5 @@
-// A run: records in order, in a file without a name that is gone with the last who has it open. A record is the key's
-// bytes and type as varint(bytes * 8 + type), the key, varint(bytes of the value), the value.
+// A run is a sorted sequence of records in an unnamed file, which disappears when its last user closes it. A record is
+// the key's bytes and type as varint(bytes * 8 + type), the key, varint(bytes of the value), the value.
 #pragma once
 #include <array>
 #include <cstdint>
@@ -37,7 +37,7 @@ class Reader {
  public:
   Reader(Segments segments, size_t buffer);
   bool next(Record& record);
-  size_t offset() const;  // in the file, of the record that comes next
+  size_t offset() const;  // the file offset of the next record
 
  private:
   bool refill(size_t wanted);
@@ -49,17 +49,17 @@ class Reader {
 
 class Run {
  public:
-  // Records must come in order.
+  // Creates an empty run, to which records must be added in order.
   Run(Order order, const Folder& folder);
   void add(uint64_t token, const Record& record);
   void finish();
 
   static constexpr size_t kLarge = 64 << 10;  // bytes; Segments::largest counts records from this length on
   Segments all() const;
-  Segments buckets(const std::vector<bool>& wanted) const;  // in order of hash
-  Segments between(const Key* from, const Key* to) const;   // in order of key: from <= key < to
-  std::array<uint64_t, kBuckets> bucket_bytes() const;      // in order of hash
-  // In order of key: the beginning and the type of one key every interval() bytes or so.
+  Segments buckets(const std::vector<bool>& wanted) const;  // only for runs in hash order
+  Segments between(const Key* from, const Key* to) const;   // only in key order: from <= key < to
+  std::array<uint64_t, kBuckets> bucket_bytes() const;      // only for runs in hash order
+  // Returns the prefix and type of one key about every interval() bytes, for a run in key order.
   const std::vector<std::pair<std::string, uint8_t>>& sample() const { return sample_; }
   size_t interval() const { return interval_; }
   size_t bytes() const { return file_->bytes(); }
@@ -75,11 +75,11 @@ class Run {
   Order order_;
   std::shared_ptr<File> file_;
   std::string buffer_;
-  std::array<size_t, kBuckets + 1> starts_{};  // in order of hash
+  std::array<size_t, kBuckets + 1> starts_{};  // each bucket's offset, in hash order
   int bucket_ = 0;
-  std::vector<std::pair<std::string, uint8_t>> sample_;  // in order of key
+  std::vector<std::pair<std::string, uint8_t>> sample_;  // only in key order
   size_t interval_ = 1 << 10;
-  std::vector<size_t> places_;  // of the sample's records
+  std::vector<size_t> places_;  // the offsets of the sampled records
   size_t sampled_ = 0;          // bytes of the sample
   std::vector<Span> large_;     // records of kLarge bytes and more
 };

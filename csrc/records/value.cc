@@ -12,7 +12,7 @@ namespace pycoll::records {
 void fold_into(Fold fold, Number& acc, Number x) {
   if (acc.real || x.real) {
     const double a = acc.as_double(), b = x.as_double();
-    if (fold == Fold::sum || std::isnan(a) || std::isnan(b))  // NaN is the least and the most as well, in any order
+    if (fold == Fold::sum || std::isnan(a) || std::isnan(b))  // NaN wins both min and max, in any order.
       acc = Number::of(a + b);
     else
       acc = Number::of(fold == Fold::min ? std::min(a, b) : std::max(a, b));

@@ -15,7 +15,7 @@ constexpr bool folds_numbers(Fold fold) {
   return fold == Fold::sum || fold == Fold::min || fold == Fold::max;
 }
 
-// A whole number, or a double once one of those folded into it was.
+// An integer, which becomes a double once a double is folded into it.
 struct Number {
   bool real = false;
   union {
@@ -36,17 +36,17 @@ struct Number {
   double as_double() const { return real ? value : double(whole); }
 };
 
-// Raises if a sum of whole numbers leaves 64 bits.
+// Folds `x` into `acc`. Raises if a sum of integers overflows 64 bits.
 void fold_into(Fold fold, Number& acc, Number x);
 
 void put_number(std::string& to, Number x);
 Number take_number(std::string_view value);
 
-// Both write a value of kind d: from its parts, or from ascending numbers, of which equal ones are written once.
+// These write a value of kind d: from its parts, or from ascending numbers, of which equal ones are written once.
 void put_set_of(std::string& to, uint64_t last, std::string_view differences);
 void put_set_of(std::string& to, const std::vector<uint64_t>& ids);
 
-// Whole numbers, ascending and distinct, below 2^63.
+// A sorted set of distinct integers below 2^63.
 class IdSet {
  public:
   // Folds a value of kind d in. Cheap where all its numbers are above those already there.
@@ -54,10 +54,10 @@ class IdSet {
   void put(std::string& to) const;
   void clear();
 
-  // The numbers of a value, appended. A large set takes the memory that it needs, and no more.
+  // Appends the numbers of an encoded set to `to`. A large set takes the memory that it needs, and no more.
   template <class Id>
   static void take(std::string_view value, std::vector<Id>& to);
-  // `last` of a value, and the differences behind it.
+  // Splits an encoded set: stores its last number in `last`, and returns its differences.
   static std::string_view parts(std::string_view value, uint64_t& last);
 
  private:

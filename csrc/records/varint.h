@@ -1,4 +1,4 @@
-// Whole numbers in as few bytes as they need: seven bits a byte, the lowest first.
+// Variable-length integers (LEB128): seven bits per byte, the lowest first.
 #pragma once
 #include <cstdint>
 #include <string>
@@ -19,7 +19,7 @@ inline void put_varint(std::string& to, uint64_t x) {
   to.append(room, put_varint(room, x));
 }
 
-// Moves `p` behind the number; false if it does not end before `end`.
+// Reads a varint and advances `p`. Returns false if it does not end before `end`.
 inline bool get_varint(const char*& p, const char* end, uint64_t& x) {
   x = 0;
   for (int shift = 0; p < end && shift < 64; shift += 7) {
@@ -35,7 +35,7 @@ inline uint64_t take_varint(const char*& p, const char* end) {
   return x;
 }
 
-// Small numbers of either sign are small.
+// Maps a signed integer to an unsigned one, so that small magnitudes stay small.
 constexpr uint64_t zigzag(int64_t x) {
   return uint64_t(x) << 1 ^ uint64_t(x >> 63);
 }
