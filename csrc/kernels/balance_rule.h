@@ -4,7 +4,7 @@
 
 namespace pycoll::kernels {
 
-// The counters of the first round take about a twentieth of the bytes of a rank's entries.
+// Returns the first round's number of bins. Their counters take about a twentieth of the bytes of a rank's entries.
 PYCOLL_ANYWHERE constexpr uint32_t first_balance_bins(uint64_t entries) {
   return entries / 16 < 64 ? 64 : entries / 16 > 4096 ? 4096 : uint32_t(entries / 16);
 }

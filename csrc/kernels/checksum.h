@@ -12,11 +12,12 @@ namespace pycoll::kernels {
 
 uint32_t checksum(ConstBytes bytes);
 
-// The sum alone, over words that begin at position `first`: parts add up. Only the last part may end within a word.
+// Returns the checksum's sum over the words of a part that begins at word `first`, so that the sums of parts add up.
+// Only the last part may end within a word.
 uint32_t mixed_sum(ConstBytes part, uint32_t first);
 
-// Two such sums, whose words stand at different places: for comparing much that ought to be the same. Bytes that differ
-// by accident have the same one with a probability of 2^-64.
+// Returns two such sums with different word positions, for comparing large data that ought to be equal. Accidental
+// differences go unnoticed with a probability of 2^-64.
 uint64_t checksum64(ConstBytes bytes);
 
 }  // namespace pycoll::kernels

@@ -23,8 +23,8 @@ struct Chunks {
 
   Chunk of[kMost];
   uint64_t size = 0;
-  // Set if the payloads are in inboxes. They then point into the first halves, and this counter of the device's
-  // barriers selects the half.
+  // The device's barrier counter, if the payloads are in inboxes. They then point into the first halves, and the
+  // counter selects the half.
   const uint64_t* barriers = nullptr;
 
   void push_back(const Chunk& chunk) { of[size++] = chunk; }
@@ -47,32 +47,33 @@ class ChunkCodec {
     uint32_t stream;
     FeedbackRule rule{};
     float weight = 1;         // A fused codec multiplies the new residual by it.
-    DeviceMeeting barrier{};  // It ends the kernel of a codec that uses inboxes, unless it has no ranks.
+    DeviceMeeting barrier{};  // the barrier that ends the kernel of a codec with inboxes, if it has ranks
   };
   struct Sum {
     Buffer out;
     int divisor;
-    // The term of the chunk without a payload, if there is one. `own` may be `out`. The residual is added and cleared.
+    // The unencoded term of the chunk that has no payload, if there is one. `own` may be `out`. The residual is added
+    // and cleared.
     ConstBuffer own{};
     float* residual = nullptr;
   };
 
   virtual ~ChunkCodec() = default;
-  // A fused codec accepts arrays of halves. The others need f32.
+  // Whether the codec accepts f16 and bf16 arrays as well as f32.
   virtual bool is_fused() const { return false; }
   // Whether its payloads may lie in inboxes, and not only in local memory.
   virtual bool uses_inboxes() const { return false; }
   virtual size_t payload_bytes(const Chunk& chunk) const = 0;
 
-  // No chunk is empty.
+  // Encodes the chunks, none of which is empty.
   virtual void encode(const Encoding& what, const Chunks& to) = 0;
   // Adds one chunk of each rank in rank order, in f32. All are as long as `out`.
   virtual void sum(const Sum& what, const Chunks& from) = 0;
-  // The chunks cover `out`.
+  // Decodes the chunks, which cover `out`.
   virtual void decode(Buffer out, const Chunks& from) = 0;
 };
 
-// The further steps of the sparse allreduce of algo/compressed/sparse.cc. Their chunks span the whole array.
+// The extra steps that the sparse allreduce of algo/compressed/sparse.cc needs. Their chunks span the whole array.
 class TopkChunkCodec : public ChunkCodec {
  public:
   struct Reduction {

@@ -21,8 +21,8 @@ std::optional<size_t> encode_delta(Bytes base, ConstBytes next, size_t width, By
 // changed `base`, but nothing outside it.
 bool apply_delta(Bytes base, ConstBytes patch, size_t width, int sign);
 
-// Tells versions apart, and is the same on every machine. Unlike checksum64, it keeps up with memory. It is not
-// cryptographic.
+// Returns a hash that tells versions apart, and is the same on every machine. Unlike checksum64, it keeps up with
+// memory. It is not cryptographic.
 uint64_t block_digest(ConstBytes bytes);
 
 }  // namespace pycoll::kernels

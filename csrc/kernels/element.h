@@ -44,7 +44,7 @@ struct UnsignedOf<8> {
   using type = uint64_t;
 };
 
-// What V is made of: the type of a lane, and V's bits as unsigned lanes. vector.h adds the vectors.
+// The lane type of V, and the type of its bits as unsigned lanes. vector.h adds the vectors.
 template <class V>
 struct Shape {
   using Traffic = V;
@@ -57,7 +57,7 @@ using BitsOf = typename Shape<V>::Bits;
 template <class V>
 inline constexpr bool kFloating = std::is_floating_point_v<LaneOf<V>>;
 
-// The same bits as another type.
+// Reinterprets the bits as another type.
 template <class To, class From>
 PYCOLL_ELEMENT To as(From from) {
   static_assert(sizeof(To) == sizeof(From));
@@ -65,7 +65,7 @@ PYCOLL_ELEMENT To as(From from) {
   memcpy(&to, &from, sizeof(to));
   return to;
 }
-// `lane` in every lane. Not for -0.
+// Returns `lane` in every lane. It does not preserve -0.
 template <class V>
 PYCOLL_ELEMENT V splat(LaneOf<V> lane) {
   return V(V{} + lane);
@@ -80,7 +80,7 @@ PYCOLL_ELEMENT V quiet_nan() {
   }
 }
 
-// What is stored for `v`.
+// Returns `v` with every NaN replaced by the canonical one.
 template <class V>
 PYCOLL_ELEMENT V canonical(V v) {
   if constexpr (kFloating<V>) {
@@ -94,7 +94,7 @@ PYCOLL_ELEMENT Complex<T> canonical(Complex<T> v) {
   return {canonical(v.re), canonical(v.im)};
 }
 
-// bool is any byte but zero, and stored as one.
+// Normalizes bools: any nonzero byte becomes 1.
 template <class V>
 PYCOLL_ELEMENT V truth(V v) {
   return v != V{} ? splat<V>(1) : V{};
@@ -119,7 +119,7 @@ struct Prod {
     if constexpr (kFloating<V>) {
       return a * b;
     } else if constexpr (sizeof(V) < sizeof(unsigned)) {
-      return V(unsigned(a) * unsigned(b));  // int, to which these would be promoted, overflows
+      return V(unsigned(a) * unsigned(b));  // These would be promoted to int, which overflows.
     } else {
       return as<V>(as<BitsOf<V>>(a) * as<BitsOf<V>>(b));
     }
@@ -130,8 +130,8 @@ struct Prod {
   }
 };
 
-// For floats, `less` gives `b` for equals, and where an operand is NaN. So it is asked both ways round: the two answers
-// differ only for -0 and +0 and for a NaN, and there the `or` of their bits is right: -0, and a NaN.
+// The IEEE minimum. For floats, `less` returns `b` on a tie or a NaN, so it is evaluated in both orders. The results
+// differ only for -0 and +0 and for a NaN, and there the OR of their bits is right: -0, and a NaN.
 struct Min {
   template <class V>
   PYCOLL_ELEMENT static V combine(V a, V b) {
@@ -181,7 +181,7 @@ struct Xor {
   }
 };
 
-// Division by a positive int: exact quotient rounded once; integers truncate toward zero, and come one lane at a time.
+// Divides by a positive int, rounding once. Integers truncate toward zero, and come one lane at a time.
 template <class V>
 PYCOLL_ELEMENT V divide(V v, int divisor) {
   if constexpr (kFloating<V>) {
@@ -251,8 +251,8 @@ struct E5M2 {
   static constexpr float top = 57344, least_normal = 0x1p-14f;
 };
 
-// `ruler` is a power of two whose last place is that of the result, so adding it rounds. What is above it in the sum is
-// the last places counted: 0 to 2^digits at the least exponent, 2^digits more for each exponent from there.
+// Rounds to an 8-bit float by adding `ruler`, a power of two whose last place is the result's. The sum's excess over it
+// counts last places: 0 to 2^digits at the least exponent, and 2^digits more for each exponent from there.
 template <class Format, class F>
 PYCOLL_ELEMENT BitsOf<F> narrow_fp8(F value) {
   using U = BitsOf<F>;

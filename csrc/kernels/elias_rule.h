@@ -3,7 +3,7 @@
 // An element's size is |x| times the weight of its place, and its magnitude is floor(size / unit + rounding). The unit
 // is a sixteenth of the step, so that neither it nor its inverse overflows.
 //
-// In an anonymous namespace, as element.h says why.
+// In an anonymous namespace; element.h explains why.
 #pragma once
 #include "kernels/element.h"
 #include "kernels/elias.h"
@@ -14,30 +14,31 @@ namespace elias {
 
 // A record begins with the bits of its unit. The sign bit says that its bitmap is in groups of four elements.
 inline constexpr uint32_t kGrouped = 0x80000000, kNotFinite = 0x7fc00000;
-// A magnitude has at most so many bits.
+// The most bits that a magnitude has.
 inline constexpr uint32_t kMostLevels = 15;
 // A block whose sizes are all below this is sent as zeros, so that units are never subnormal.
 inline constexpr float kLeastSize = 0x1p-110f;
 
-// Weights fall by a thousandth along a block. Otherwise equal elements would all fit or all be zero, and the elements
-// of a constant array would never be sent.
+// Returns the weight of a position. Weights fall by a thousandth along a block. Otherwise equal elements would all fit
+// or all be zero, and the elements of a constant array would never be sent.
 template <class F>
 PYCOLL_ELEMENT F weight_at(F place) {
   return 0x1p-4f - place * 0x1p-26f;
 }
 
-// It is 1/2 from two bits on, and falls to 3/8 at one bit. Without that dead zone, an element that was just sent would
-// soon be sent back, which inflates the squared gradient most where steps are coarse. `words` is a whole block's.
+// Returns the rounding offset, which is 1/2 from two bits on, and falls to 3/8 at one bit. Without that dead zone, an
+// element that was just sent would soon be sent back, which inflates the squared gradient most where steps are coarse.
+// `words` is a whole block's.
 PYCOLL_ELEMENT float rounding_for(uint32_t words) {
   return 0.25f + float(words < 128 ? 128 : words < 256 ? words : 256) * 0x1p-10f;
 }
 
-// The magnitude is the whole part of this.
+// Returns the value whose integer part is the magnitude.
 template <class F>
 PYCOLL_ELEMENT F rounded_up(F size, float inverse_unit, float rounding) {
   return size * inverse_unit + rounding;
 }
-// A rounding below 1/2 would give zeros a smaller exponent than kExponentOfZero.
+// Clamps to 1/2, since a smaller rounding offset would give zeros a smaller exponent than kExponentOfZero.
 template <class F>
 PYCOLL_ELEMENT F at_least_half(F rounded) {
   return rounded > 0.5f ? rounded : splat<F>(0.5f);
@@ -45,9 +46,9 @@ PYCOLL_ELEMENT F at_least_half(F rounded) {
 // The bits of a magnitude are the exponent of at_least_half() minus this.
 inline constexpr uint32_t kExponentOfZero = 126;
 
-// What a magnitude above 0 decodes to: an eighth of a step less than its multiple. Plain rounding with error feedback
-// inflates the squared gradient, which shortens Adam's steps. A larger offset delays gradients, which hurts near the
-// highest stable learning rate.
+// Returns what a magnitude above 0 decodes to: an eighth of a step less than its multiple. Plain rounding with error
+// feedback inflates the squared gradient, which shortens Adam's steps. A larger offset delays gradients, which hurts
+// near the highest stable learning rate.
 template <class F>
 PYCOLL_ELEMENT F value_of(F magnitude, float unit) {
   // Positive numbers order as their bits do, whose minimum takes one instruction.
@@ -55,13 +56,13 @@ PYCOLL_ELEMENT F value_of(F magnitude, float unit) {
   return as<F>(BitsOf<F>(value < most ? value : most));
 }
 
-// The bits of the shorter bitmap, if so many groups have a magnitude above 0.
+// Returns the bits of the shorter form of the bitmap, if `groups` groups have a magnitude above 0.
 PYCOLL_ELEMENT uint32_t bitmap_bits(uint32_t length, uint32_t groups) {
   const uint32_t grouped = (length + 3) / 4 + 4 * groups;
   return grouped < length ? grouped : length;
 }
 
-// a * b / divisor, rounded down, for `a` and `divisor` below 2^17. A GPU has no instruction that divides 64 bits.
+// Returns a * b / divisor, rounded down, for `a` and `divisor` below 2^17. A GPU has no 64-bit division.
 PYCOLL_ELEMENT uint64_t scaled_by(uint32_t b, uint32_t a, uint32_t divisor) {
   const uint32_t rest = b % divisor, upper = rest * (a >> 8), lower = (upper % divisor << 8) + rest * (a & 255);
   return uint64_t(b / divisor) * a + (upper / divisor << 8) + lower / divisor;
@@ -71,7 +72,7 @@ PYCOLL_ELEMENT uint64_t scaled_by(uint32_t b, uint32_t a, uint32_t divisor) {
 // logarithm, in which the length of the code is nearly linear, so the secant method takes about four trials.
 class UnitSearch {
  public:
-  // largest: the largest size, at least kLeastSize and finite. budget: the bits that the code may take.
+  // Starts a search. `largest` is the largest size, finite and at least kLeastSize; the code may take `budget` bits.
   PYCOLL_ELEMENT UnitSearch(float largest, uint32_t length, uint32_t budget)
       : length_(int32_t(length)),
         budget_(int32_t(budget)),
@@ -79,10 +80,10 @@ class UnitSearch {
         too_fine_(as<int32_t>(largest) - int32_t(kMostLevels - 1) * kOctave - 1),
         trial_(as<int32_t>(largest) - (budget < 4 * length ? first_step() : 4 * kOctave)) {}
 
-  // The next unit to try, or the result once note() has returned true.
+  // Returns the next unit to try, or the result once note() has returned true.
   PYCOLL_ELEMENT float unit() const { return as<float>(trial_); }
 
-  // Takes the bits of the code with unit().
+  // Records the code's length with unit(), and returns true once the search has ended.
   PYCOLL_ELEMENT bool note(uint32_t code_bits) {
     const int32_t bits = int32_t(code_bits), slack = budget_ / 64, excess = bits - (budget_ - slack / 2);
     (bits <= budget_ ? fits_ : too_fine_) = trial_;
@@ -103,12 +104,12 @@ class UnitSearch {
   static constexpr int32_t kOctave = 1 << 23;
   static constexpr int kSecantTrials = 8;  // Bisection follows, which bounds the trials to 36.
 
-  // An octave for each bit that an element may take. A whole block needs no division.
+  // Returns the first step: an octave for each bit that an element may take. A whole block needs no division.
   PYCOLL_ELEMENT int32_t first_step() const {
     constexpr int32_t kWhole = EliasLayout::kBlock;
     return length_ == kWhole ? kOctave / kWhole * budget_ : int32_t(step_for(budget_, kOctave, length_));
   }
-  // excess * distance / saved, rounded toward zero. A block's code has fewer than 2^17 bits.
+  // Returns excess * distance / saved, rounded toward zero. A block's code has fewer than 2^17 bits.
   PYCOLL_ELEMENT static int64_t step_for(int32_t excess, int32_t distance, int32_t saved) {
     const auto size_of = [](int32_t x) { return uint32_t(x < 0 ? -x : x); };
     const auto size = int64_t(scaled_by(size_of(distance), size_of(excess), size_of(saved)));

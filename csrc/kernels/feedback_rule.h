@@ -19,7 +19,7 @@ struct FeedbackRule {
   float bound = 0;  // 0 means that there is none.
   // Elias encodes input + feed * residual. Its new residual is input + residual - decoded all the same.
   float feed = 1;
-  // Under a bound, this multiplies the residual first. That of an average is kept in units of one rank's contribution.
+  // Under a bound, this multiplies the residual first. An average keeps it in units of one rank's contribution.
   float share = 1;
 
   PYCOLL_ANYWHERE float limit() const { return bound / share * (bound / share); }

@@ -44,8 +44,9 @@ size_t groups_for(size_t count) {
   return (count + kGroup - 1) / kGroup;
 }
 
-// Transports carry bytes without a type. But the top bytes of neighbouring floats are similar apart from the sign, so a
-// sample shows where they are and how far apart. A wrong guess only makes the output longer.
+// Guesses the width and offset of a block's elements. Transports carry bytes without a type. But the top bytes of
+// neighbouring floats are similar apart from the sign, so a sample shows where they are and how far apart. A wrong
+// guess only makes the output longer.
 BlockLayout infer_layout(const uint8_t* block, size_t bytes) {
   constexpr size_t kSamples = 64, kSampleBytes = 32;
   const auto sample = [&](size_t i) { return block + i * ((bytes - kSampleBytes) / kWidest) / kSamples * kWidest; };
@@ -78,7 +79,7 @@ BlockLayout infer_layout(const uint8_t* block, size_t bytes) {
   return {uint8_t(width), uint8_t(offset), edges > (is_mostly_zero ? 0 : kSamples / 6)};
 }
 
-// Returns the number of nonzero elements.
+// Copies the nonzero elements, marks them in `mask`, and returns their number.
 template <class Word>
 size_t drop_zeros(const uint8_t* elements, size_t count, uint8_t* mask, uint8_t* nonzero) {
   size_t kept = 0;
@@ -187,7 +188,7 @@ void decode_block(Reader& in, uint8_t* block, size_t bytes) {
   std::copy_n(in.take(bytes - done), bytes - done, block + done);
 }
 
-// It covers the original size too, which a block of zeros would not otherwise show.
+// Returns a checksum that also covers the original size, which a block of zeros would not otherwise show.
 uint32_t checksum_of(ConstBytes blocks, size_t original_size) {
   return checksum(blocks) + uint32_t(original_size);
 }

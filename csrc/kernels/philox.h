@@ -22,7 +22,7 @@ struct PhiloxBlock {
 };
 
 PYCOLL_PHILOX PhiloxBlock philox(PhiloxBlock counter, uint64_t key) {
-  constexpr uint32_t weyl0 = kPhiloxWeyl[0], weyl1 = kPhiloxWeyl[1];  // nvcc reads no array of the host's
+  constexpr uint32_t weyl0 = kPhiloxWeyl[0], weyl1 = kPhiloxWeyl[1];  // Device code cannot read a host array.
   constexpr uint64_t factor0 = kPhiloxFactor[0], factor1 = kPhiloxFactor[1];
   uint32_t k0 = uint32_t(key), k1 = uint32_t(key >> 32);
   auto& [c0, c1, c2, c3] = counter.word;

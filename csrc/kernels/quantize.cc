@@ -24,7 +24,7 @@ Half half_of(DType dtype) {
   return dtype == DType::f16 ? Half::f16 : Half::bf16;
 }
 
-// The scales and the codes of a range of a payload's elements.
+// Returns the scales and the codes of a range of a payload's elements.
 template <class Byte>
 std::array<std::span<Byte>, 2> bytes_of(Grid grid, uint32_t block, Byte* payload, size_t count, Range range) {
   const size_t bits = kBits[int(grid)];

@@ -30,7 +30,7 @@ namespace pycoll::kernels {
 enum class Grid : uint8_t { int8, int4, e4m3, e5m2, bit };
 inline constexpr int kGrids = 5;
 
-// What becomes of decoded numbers: they are written, or added to what is there.
+// Whether decoded numbers overwrite the output or are added to it.
 enum class Store { into, add };
 
 // Blocks are powers of two between these.
@@ -40,18 +40,19 @@ struct Quantizer {
   Grid grid = Grid::int8;
   uint32_t block = 256;
   bool stochastic = false;                 // int8, int4: rounds up with the probability of the remainder
-  uint64_t seed = 0, step = 0, index = 0;  // of random numbers (kernels/philox.h): index of element 0
+  uint64_t seed = 0, step = 0, index = 0;  // the Philox counter (kernels/philox.h); `index` is element 0's
   uint32_t stream = 0;
 };
 
-// Bytes of the scales of `count` elements, padding included; and of scales and codes.
+// These return the bytes of the padded scales of `count` elements, and of scales and codes together.
 size_t scale_bytes(uint32_t block, size_t count);
 size_t quantized_bytes(Grid grid, uint32_t block, size_t count);
 // Quantizes in, or in + residual where there is one; residual becomes what is lost, (in + residual) - decoded.
 // The rule's bound is applied to the residual first.
 void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
               const FeedbackRule& rule = {});
-// These two take a range of the payload's `count` elements, which begins with a block. `out` has that range alone.
+// These decode, or test for zeros, a range of the payload's `count` elements that begins at a block. `out` holds only
+// that range.
 void dequantize(Store store, Grid grid, uint32_t block, float* out, const std::byte* payload, size_t count,
                 Range range);
 bool has_zero_bits(Grid grid, uint32_t block, const std::byte* payload, size_t count, Range range);
@@ -64,7 +65,8 @@ void halve(DType half, const float* in, float* residual, size_t count, std::byte
            const FeedbackRule& rule = {});
 void halves_add(DType half, float* acc, const std::byte* halves, size_t count);
 
-// Applies the rule's bound alone. A caller takes slices of kMostBlock elements, which it then finds in the cache.
+// Applies only the rule's bound to the residual. A caller takes slices of kMostBlock elements, which it then finds in
+// the cache.
 void bound_residual(const FeedbackRule& rule, const float* in, float* residual, size_t count, uint32_t block);
 
 }  // namespace pycoll::kernels

@@ -17,9 +17,9 @@
 namespace pycoll::kernels {
 namespace {
 
-constexpr size_t kPairBytes = 8 << 10;  // of a result on its way to a second place: stays in the first-level cache
+constexpr size_t kPairBytes = 8 << 10;  // A result is copied in blocks of this size, which stay in L1.
 
-// A call of its own would cost a short all-reduce twenty instructions.
+// It is inlined, since a call would cost a short allreduce twenty instructions.
 [[gnu::always_inline]] inline void reduce_on_host(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op,
                                                   int divisor) {
   const Kernel kernel = kernel_of(op, dst.dtype);

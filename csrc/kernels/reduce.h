@@ -39,10 +39,10 @@ void divide(Buffer x, int divisor);
 // buffers agree in count and dtype.
 void scale_into(Buffer dst, ConstBuffer src, double factor);
 
-// Halves to f32 (exact) and back (nearest even, NaN stays NaN).
+// These convert f16 or bf16 to f32 (exact), and back (nearest even, NaN stays NaN).
 void widen_into(float* dst, ConstBuffer src);
 void narrow_into(Buffer dst, const float* src);
-// One of these two, or a copy if the types are equal.
+// Widens or narrows as the types require, or copies if they are equal.
 void convert_into(Buffer dst, ConstBuffer src);
 // dst = sums / divisor, rounded once, on the host. `sums` are f32, may be `dst`, and are overwritten if that has
 // halves. It reads no clock for the trace, so it suits short blocks.

@@ -1,4 +1,4 @@
-// Which kernel does the work of an operator on an element type: many are the same one.
+// The kernel that implements an operator on an element type. Many combinations share one.
 #pragma once
 #include <cstddef>
 
@@ -23,7 +23,7 @@ constexpr ReduceOp bool_operator(ReduceOp op) {
   }
 }
 
-// avg and premul_sum are sums; a complex sum is the sum of its components; a bool knows and, or, xor.
+// Returns the kernel to use: avg and premul_sum are sums, a complex sum adds components, and bools use and, or, xor.
 constexpr Kernel kernel_of(ReduceOp op, DType dtype) {
   if (op == ReduceOp::avg || op == ReduceOp::premul_sum) op = ReduceOp::sum;
   if (dtype == DType::boolean) return {bool_operator(op), dtype, 1};

@@ -28,7 +28,7 @@ void absmax_into(float* scales, const float* x, size_t count, uint32_t block) {
 
 template <class Code>
 void snap(Code* codes, float* x, size_t count, uint32_t block, const float* scales, int largest) {
-  constexpr float kRounder = 12582912.0f;  // 1.5 * 2^23: what is added to it is rounded to an integer
+  constexpr float kRounder = 12582912.0f;  // Adding 1.5 * 2^23 rounds to an integer.
   for_each_block(count, block, [&](size_t begin, size_t end, size_t b) {
     const float scale = scales[b], most = float(largest);
     if (!(scale > 0)) {

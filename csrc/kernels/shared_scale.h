@@ -1,4 +1,4 @@
-// Numbers on a grid that is given: integer multiples of a scale for each block. Plain loops, the same bits everywhere.
+// Quantization to integer multiples of a given scale per block. Plain loops, with the same bits everywhere.
 #pragma once
 #include <cstddef>
 #include <cstdint>

@@ -7,20 +7,21 @@
 
 namespace pycoll::kernels {
 
-// Ordered by what they offer. No processor has all of them.
+// The instruction sets, ordered by what they offer. No processor has all of them.
 enum class Simd : uint8_t { scalar, neon, avx2, avx512, unknown };
 inline constexpr std::array<std::string_view, size_t(Simd::unknown)> kSimdNames = {"scalar", "neon", "avx2", "avx512"};
 
 extern std::atomic<Simd> simd_in_use;
-Simd find_simd();  // sets it, from the processor and the environment
+Simd find_simd();  // sets simd_in_use from the processor and the environment
 
-// The level in use. PYCOLL_SIMD names a ceiling for it; raises InvalidArgument if that is none of kSimdNames.
+// Returns the level in use. PYCOLL_SIMD names a ceiling for it; raises InvalidArgument if that is none of kSimdNames.
 inline Simd simd_level() {
   const Simd level = simd_in_use.load(std::memory_order_relaxed);
   return level == Simd::unknown ? find_simd() : level;
 }
 
-// Its name. select_simd is for tests: it throws InvalidArgument if this processor cannot run what is named.
+// Returns the name of the level in use. select_simd() sets it for tests, and throws InvalidArgument if this processor
+// cannot run it.
 std::string_view simd();
 void select_simd(std::string_view name);
 

@@ -7,19 +7,19 @@
 namespace pycoll::kernels {
 namespace {  // as philox.h is
 
-inline constexpr uint32_t kRandomStream = 0xffffffff;  // no rank's
+inline constexpr uint32_t kRandomStream = 0xffffffff;  // a stream that no rank uses
 
 struct StratifiedSample {
-  static constexpr uint64_t kHeadBytes = 16;  // seed and step, as payloads begin
+  static constexpr uint64_t kHeadBytes = 16;  // the seed and step with which a payload begins
 
   uint64_t seed, step, count, k;  // k <= count < 2^32
 
-  // The random words of strata 4 quad to 4 quad + 3.
+  // Returns the random words of strata 4 quad to 4 quad + 3.
   PYCOLL_PHILOX PhiloxBlock words(uint64_t quad) const {
     return philox({{uint32_t(quad), 0, uint32_t(step), kRandomStream}}, seed);
   }
   PYCOLL_PHILOX uint64_t begin(uint64_t j) const { return j * count / k; }
-  // Which of [begin, end) a word chooses.
+  // Maps a random word to an index in [begin, end).
   PYCOLL_PHILOX static uint64_t choice(uint64_t begin, uint64_t end, uint32_t word) {
     return begin + (word * (end - begin) >> 32);
   }

@@ -1,4 +1,4 @@
-// Where the parts of a payload of tiles.h are: for the host and for a device.
+// The layout of a payload of tiles.h, for the host and for a device.
 #pragma once
 #include <cstdint>
 
@@ -11,22 +11,22 @@ inline constexpr uint32_t kLeastTile = 64, kMostTile = 4096;
 
 struct Tiling {
   uint32_t tile;     // elements
-  uint32_t entries;  // that a whole tile sends; 0: every element, without positions, and `width` is 2
+  uint32_t entries;  // per whole tile; 0 sends every element, without positions, and `width` is 2
   uint32_t width;    // bits of a value: 2, 4, 8, 16 (bf16) or 32 (f32)
 };
 
 // The record of one tile. Offsets count bits from its start.
 struct TileRecord {
   uint32_t length = 0;   // elements of the tile
-  uint32_t entries = 0;  // that it has room for
+  uint32_t entries = 0;  // the entries that it has room for
   uint32_t width = 0;
-  uint32_t low_bits = 0;  // of a position; 0: the marks are a bitmap
+  uint32_t low_bits = 0;  // low bits per position; 0 if the marks are a bitmap
   uint32_t values = 0, lows = 0, marks = 0;
   uint32_t mark_bits = 0;  // 0: there are no positions
   uint32_t bytes = 0;
 };
 
-// Of a tile of 1 to tiling.tile elements.
+// Returns the record layout of a tile of 1 to tiling.tile elements.
 PYCOLL_ANYWHERE constexpr TileRecord record_of(const Tiling& tiling, uint32_t length) {
   const uint32_t share = (tiling.entries * length + tiling.tile / 2) / tiling.tile;
   TileRecord record{.length = length, .entries = !tiling.entries ? length : share ? share : 1, .width = tiling.width};
@@ -43,7 +43,7 @@ PYCOLL_ANYWHERE constexpr TileRecord record_of(const Tiling& tiling, uint32_t le
   return record;
 }
 
-// Of an array of `count` elements.
+// The layout of the payload for an array of `count` elements.
 struct TileLayout {
   uint64_t whole_tiles;
   TileRecord whole, last;  // `last` is empty where no shorter tile follows
@@ -53,7 +53,7 @@ struct TileLayout {
         whole(record_of(tiling, tiling.tile)),
         last(count % tiling.tile ? record_of(tiling, uint32_t(count % tiling.tile)) : TileRecord{}) {}
 
-  // The layout of `count` of its elements, which begin with a tile, and end with one or with the array.
+  // Returns the layout of `count` of its elements, which begin with a tile, and end with one or with the array.
   constexpr TileLayout of(uint64_t count) const {
     TileLayout part = *this;
     part.whole_tiles = count / whole.length;
@@ -63,7 +63,7 @@ struct TileLayout {
   PYCOLL_ANYWHERE constexpr uint64_t tiles() const { return whole_tiles + (last.length > 0); }
   PYCOLL_ANYWHERE constexpr uint64_t entries() const { return whole_tiles * whole.entries + last.entries; }
   PYCOLL_ANYWHERE constexpr uint64_t record_bytes() const { return whole_tiles * whole.bytes + last.bytes; }
-  // A multiple of 4, so that wires that lie side by side are aligned as a device wants them.
+  // Returns the payload's size, padded to a multiple of 4 so that consecutive wires are aligned for a device.
   PYCOLL_ANYWHERE constexpr uint64_t bytes() const { return round_up(record_bytes(), 4); }
 };
 

@@ -23,7 +23,7 @@ void for_runs(const TileLayout& layout, Body body) {
   if (layout.last.length) body(TileRun{layout.last, 1}, tiles * layout.whole.length, tiles * layout.whole.bytes);
 }
 
-// The same for a slice. Its first run has the rule, which bounds all of that slice.
+// Calls for_runs() on a slice. Its first run carries the rule, which bounds the whole slice.
 template <class Body>
 void for_runs_of(const TileLayout& layout, Range slice, const FeedbackRule& rule, Body body) {
   for_runs(layout.of(slice.count), [&](TileRun run, size_t element, size_t byte) {

@@ -1,6 +1,6 @@
 // Tiles of consecutive elements, each encoded by itself in a record of known length: its largest elements with their
-// positions (SparseLoCo, Sarfi et al., arXiv 2508.15706), or all of its elements in 2 bits. docs/wire.md has the bits
-// of a record, and tile_layout.h their offsets. Identical bits on every instruction set and on CUDA.
+// positions (SparseLoCo, Sarfi et al., arXiv 2508.15706), or all of its elements in 2 bits. docs/internals/wire.md has
+// the bits of a record, and tile_layout.h their offsets. Identical bits on every instruction set and on CUDA.
 //
 // x is in[i], or in[i] + residual[i] rounded once, a NaN as 7fc00000. A tile with room for k entries sends the k x of
 // largest magnitude, in the order of topk.h, but never a zero: it has fewer entries then, and zero bits in their place.
@@ -22,7 +22,8 @@
 
 namespace pycoll::kernels {
 
-// `residual` is null or as long as `in`; `payload` has layout.bytes(). The rule is for tiles that send every element.
+// Encodes an array. `residual` is null or as long as `in`; `payload` has layout.bytes(). The rule is for tiles that
+// send every element.
 void encode_tiles(const TileLayout& layout, const float* in, float* residual, std::byte* payload,
                   const FeedbackRule& rule = {});
 
@@ -31,10 +32,10 @@ struct TileFault {
   Kind kind = none;
   uint64_t tile = 0;
 };
-// The first record that no encoder writes.
+// Returns the first record that no encoder could have written.
 TileFault check_tiles(const TileLayout& layout, const std::byte* payload);
 
-// Of a payload without a fault. Store::add leaves the elements that were not sent as they are.
+// Decodes a payload that has passed check_tiles(). Store::add leaves the elements that were not sent as they are.
 void decode_tiles(Store store, const TileLayout& layout, float* out, const std::byte* payload);
 
 }  // namespace pycoll::kernels

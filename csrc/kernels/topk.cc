@@ -35,8 +35,9 @@ struct Cut {
   size_t ties;
 };
 
-// 1 <= k <= entries; no magnitude is below `least`. The threshold may be too low, by less than `slack`. Histograms of
-// ever narrower bins around the k-th: first half an octave from `least`, or everything if it is 0.
+// Finds the k-th largest magnitude, too low by less than `slack`, with histograms of ever narrower bins. The first
+// spans half an octave from `least`, or everything if that is 0. It needs 1 <= k <= entries, and no magnitude below
+// `least`.
 Cut cut_at(const float* value, size_t entries, size_t k, uint32_t least, uint32_t slack) {
   constexpr unsigned digits = 11, bins = 1u << digits;
   uint32_t low = least, span = kInfinite - least;
@@ -57,7 +58,7 @@ Cut cut_at(const float* value, size_t entries, size_t k, uint32_t least, uint32_
   }
 }
 
-// Drops all but the k largest, which keep their order and go to `to`; puts what is dropped back.
+// Drops all but the k largest, which keep their order and go to `to`; dropped values return to the residual.
 Cut keep_largest(Candidates& all, size_t k, uint32_t least, float* residual, Entries to) {
   constexpr size_t block = 1024;
   const Cut cut = cut_at(all.value, all.entries, k, least, 1);
@@ -88,7 +89,7 @@ Cut keep_largest(Candidates& all, size_t k, uint32_t least, float* residual, Ent
   return cut;
 }
 
-// Of the sample; 0 if all reach it.
+// Returns the sample's threshold, or 0 if all elements reach it.
 uint32_t estimate(const float* in, const float* residual, const TopkSample& sample, Scratch& scratch) {
   if (sample.rank == 0) return 0;
   auto* const values = reinterpret_cast<float*>(scratch.get(sample.count * sizeof(float)).data());
@@ -114,8 +115,8 @@ uint32_t collect(Collect c, size_t k, uint32_t least, Candidates& all) {
   }
 }
 
-// The same for a whole array, of which each of the codec's threads takes a part. A part drops only what is not among
-// its own k largest, so the choice that follows is the same for any number of them. It raises `least` if it can.
+// Runs collect() on a whole array, of which each of the codec's threads takes a part. A part drops only what is not
+// among its own k largest, so the choice that follows is the same for any number of them. It raises `least` if it can.
 Candidates collect_in_parts(const float* in, float* residual, size_t count, size_t k, uint32_t& least,
                             Scratch& scratch) {
   constexpr size_t margin = 4096;
@@ -139,7 +140,7 @@ Candidates collect_in_parts(const float* in, float* residual, size_t count, size
   return all;
 }
 
-// At least `fewest` and at most k of the largest.
+// Selects at least `fewest` and at most k of the largest elements.
 size_t select(const float* in, float* residual, size_t count, size_t k, size_t fewest, TopkState& state, Entries out,
               Scratch& scratch) {
   uint32_t least = k == 0 ? kInfinite : estimate(in, residual, TopkSample(count, fewest), scratch);
@@ -161,7 +162,7 @@ size_t select(const float* in, float* residual, size_t count, size_t k, size_t f
   return all.entries;
 }
 
-// What a dry run selects: the lengths of its messages follow from the entries.
+// Selects evenly spread entries for a dry run, whose message lengths follow from them.
 size_t evenly_spread(size_t count, size_t k, Entries out) {
   k = std::min(k, count);
   for (size_t i = 0; i < k; ++i) {

@@ -9,13 +9,13 @@
 
 namespace pycoll::kernels {
 
-// Clumps of neighbours, equally far apart. The threshold is the rank-th largest magnitude of the sample, its lowest
-// kTruncated bits cleared: at least k elements of the array reach it, with few exceptions, and not many more (four
-// deviations of the sample's count).
+// A sample of equally spaced clumps of neighbouring elements. The threshold is the rank-th largest magnitude of the
+// sample, its lowest kTruncated bits cleared: at least k elements of the array reach it, with few exceptions, and not
+// many more (four deviations of the sample's count).
 struct TopkSample {
-  static constexpr uint32_t kClump = 8;  // half a cache line, a sector of a device's
+  static constexpr uint32_t kClump = 8;  // half a CPU cache line, or one sector of a GPU's
   static constexpr uint32_t kClumps = 8192;
-  static constexpr uint32_t kPerSample = 32;  // of so many elements at least, one is in the sample
+  static constexpr uint32_t kPerSample = 32;  // At most one element in this many is sampled.
   static constexpr uint32_t kTruncated = 9;
 
   uint64_t count = 0, stride = 0;  // elements of the sample, and from one clump to the next
@@ -30,7 +30,7 @@ struct TopkSample {
     rank = uint64_t(expected + 4 * std::sqrt(expected)) + 2;
     if (rank >= count) rank = 0;
   }
-  // Where in the array the sample's i-th element is.
+  // Returns the array index of the sample's i-th element.
   PYCOLL_ANYWHERE uint64_t operator[](uint64_t i) const { return i / kClump * stride + i % kClump; }
 };
 

@@ -1,6 +1,6 @@
 // The two magnitudes that a record of tiles.h begins with, and its scale: for the CPU's bodies and a device's.
 //
-// In an anonymous namespace, as element.h says why.
+// In an anonymous namespace; element.h explains why.
 #pragma once
 #include "kernels/element.h"
 
@@ -15,7 +15,7 @@ struct MagnitudeClass {
   uint32_t count;
 };
 
-// The mean as a finite bf16.
+// Returns the class's mean magnitude as a finite bf16.
 PYCOLL_ELEMENT uint32_t level_of(MagnitudeClass magnitudes) {
   const float mean = magnitudes.sum / float(magnitudes.count ? magnitudes.count : 1);
   return narrow_bf16(mean < 0x1.fep127f ? mean : 0x1.fep127f);

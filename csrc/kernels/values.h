@@ -19,12 +19,12 @@ PYCOLL_ANYWHERE constexpr uint64_t round_up(uint64_t bytes, uint64_t to) {
   return (bytes + to - 1) / to * to;
 }
 
-// Of a sparse payload's values in int8 or int4: log2 of how many share a scale.
+// Returns log2 of how many int8 or int4 values of a sparse payload share a scale.
 PYCOLL_ANYWHERE constexpr uint32_t log_values_block(ValueFormat format) {
   return format == ValueFormat::int8 ? 8 : 7;
 }
 
-// Of a sparse payload's values, in one of the first five formats.
+// Returns the bytes of a sparse payload's values, in one of the first five formats.
 PYCOLL_ANYWHERE constexpr uint64_t values_bytes(ValueFormat format, uint64_t count) {
   const uint32_t log_block = log_values_block(format);
   const uint64_t scales = round_up(((count + (1u << log_block) - 1) >> log_block) * 4, 16);
@@ -37,9 +37,9 @@ PYCOLL_ANYWHERE constexpr uint64_t values_bytes(ValueFormat format, uint64_t cou
   }
 }
 
-// Of codec/sparse.h.
+// The byte offsets within a sparse payload of codec/sparse.h.
 struct SparseLayout {
-  static constexpr uint32_t kLogBlock = 16;  // elements whose entries are counted together
+  static constexpr uint32_t kLogBlock = 16;  // log2 of the elements whose entries are counted together
   static constexpr uint64_t kBlock = uint64_t(1) << kLogBlock;
 
   uint64_t count, entries, blocks, values, offsets, bytes;
@@ -51,7 +51,7 @@ struct SparseLayout {
         offsets(values + round_up(values_bytes(format, entries), sizeof(uint16_t))),
         bytes(offsets + entries * sizeof(uint16_t)) {}
   PYCOLL_ANYWHERE constexpr uint64_t dense_bytes() const { return count * sizeof(float); }
-  // Elements of block b.
+  // Returns the number of elements in block b.
   PYCOLL_ANYWHERE constexpr uint64_t length(uint64_t b) const {
     const uint64_t left = count - (b << kLogBlock);
     return left < kBlock ? left : kBlock;

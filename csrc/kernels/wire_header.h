@@ -6,12 +6,12 @@
 
 namespace pycoll::kernels {
 
-// The last word becomes the checksum of the payload plus that of the words with 0 in its place.
+// A wire's header. Its last word becomes the payload's checksum plus that of the header with 0 in that word.
 struct Header {
   static constexpr uint32_t kWords = 8;
   uint32_t word[kWords];
 
-  // Of the payload.
+  // Returns the payload's length.
   PYCOLL_ANYWHERE uint64_t bytes() const { return word[4] | uint64_t(word[5]) << 32; }
   PYCOLL_ANYWHERE void describe(uint64_t bytes, uint32_t parameter) {
     word[4] = uint32_t(bytes), word[5] = uint32_t(bytes >> 32), word[6] = parameter;

@@ -14,18 +14,18 @@
 
 namespace pycoll::kernels {
 
-// False in a dry run, which has no arrays.
+// Whether all bytes are 0. It is false in a dry run, which has no arrays.
 bool is_zero(ConstBytes bytes);
 inline bool is_zero(const float* x, Range range) {
   return is_zero(std::as_bytes(std::span(x + range.begin, range.count)));
 }
 
-// As fill_with_zeros(), but it does not write to blocks of the host that are zero already.
+// Zeroes an array like fill_with_zeros(), but does not write to blocks of host memory that are zero already.
 void clear(Buffer x);
 inline void clear(float* x, size_t count) {
   clear({reinterpret_cast<std::byte*>(x), count, DType::f32});
 }
-// As convert_into(), but it does not write to blocks of the host that are zero in both arrays.
+// Converts like convert_into(), but does not write to blocks of host memory that are zero in both arrays.
 void convert_sparing_zeros(Buffer dst, ConstBuffer src);
 
 // Calls body(block) for the blocks of kMostBlock elements in a range, which begins with one. Each consists of whole
@@ -47,7 +47,7 @@ void for_runs_of_values(Range all, auto&& is_zeros, auto&& on_values, auto&& on_
   if (begin < all.end()) on_values(Range{begin, all.end() - begin});
 }
 
-// The same for an encoder, on the codec's threads. A block has nothing to encode if input and residual are zero.
+// Calls for_runs_of_values() for an encoder, on the codec's threads. A block is skipped if input and residual are zero.
 void for_slices_to_encode(const float* in, const float* residual, size_t count, auto&& encode, auto&& on_zeros) {
   const auto is_zeros = [&](Range block) { return is_zero(in, block) && (!residual || is_zero(residual, block)); };
   for_parallel_slices(count, [&](Range slice) { for_runs_of_values(slice, is_zeros, encode, on_zeros); });

@@ -1,11 +1,11 @@
-// Turns a bitmap into the list of the places of its ones. In an anonymous namespace, as reduce_body.h says why.
+// Turns a bitmap into the list of the positions of its set bits. reduce_body.h explains the anonymous namespace.
 #pragma once
 #include "kernels/cpu/bit_string.h"
 
 namespace pycoll::kernels {
 namespace {
 
-// Where the ones of each byte are, and how many.
+// A table of the positions and the number of the set bits of each byte.
 struct OnesOfBytes {
   alignas(16) uint16_t place[256][8];
   uint8_t count[256];
@@ -32,10 +32,10 @@ inline constexpr OnesOfBytes kOnesOfBytes;
   for (; i < count; ++i) visit(i, places[i]);
 }
 
-// These list the places of the ones in ascending order, and return their number. They write up to 8 places more.
-// They call at_word() about once for each word.
+// The next functions list the positions of the set bits in ascending order, and return their number. They may write up
+// to 8 positions more, and call at_word() about once for each word.
 
-// For words that rarely have more than `usual` ones: so many are written without a branch.
+// Lists the set bits of words that rarely have more than `usual`, which are written without a branch.
 template <size_t usual>
 size_t list_few_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
   uint16_t* to = places;
@@ -91,7 +91,7 @@ U take_four_ones(U& bits) {
   return exponents;
 }
 
-// For at most 64 words that rarely have more than `usual` ones, 4 or 8, in 32 bits.
+// Lists the set bits of at most 64 words that rarely have more than `usual`, 4 or 8, in 32 bits.
 template <class Isa, size_t usual>
 size_t list_some_ones(const uint64_t* words, size_t count, uint16_t* places, auto at_word) {
   using U = Vector<uint32_t, Isa::width>;
@@ -135,7 +135,7 @@ size_t list_some_ones(const uint64_t* words, size_t count, uint16_t* places, aut
   return found + list_many_ones(words + w, count - w, places + found, [] {}, first);
 }
 
-// For at most 64 words with about `expected` ones.
+// Lists the set bits of at most 64 words, by the method that is fastest for about `expected` of them.
 template <class Isa>
 size_t list_ones(const uint64_t* words, size_t count, size_t expected, uint16_t* places, auto at_word) {
   if (expected > 9 * count) return list_many_ones(words, count, places, at_word);

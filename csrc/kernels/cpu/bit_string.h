@@ -1,5 +1,5 @@
-// Strings of bits, the lowest bit of a byte first: written in pieces, and read anywhere.
-// Their memory has 8 bytes to spare behind them. In an anonymous namespace, as reduce_body.h says why.
+// Bit strings, lowest bit of a byte first, which are appended to in pieces and read at any offset. Their memory needs 8
+// spare bytes at the end. reduce_body.h explains the anonymous namespace.
 #pragma once
 #include "kernels/cpu/vector.h"
 
@@ -15,12 +15,12 @@ std::byte* bytes_at(T* at) {
   return reinterpret_cast<std::byte*>(at);
 }
 
-// The 32 bits from bit `first` on.
+// Returns the 32 bits from bit `first` on.
 inline uint32_t bits_at(const std::byte* string, size_t first) {
   return uint32_t(load<uint64_t>(string + first / 8) >> first % 8);
 }
 
-// A bit for each of 32 signed 16-bit numbers that is above `bound`. at(i) is the vector that begins with number i.
+// Returns a mask of which of 32 signed 16-bit numbers exceed `bound`. at(i) is the vector that begins with number i.
 template <class Isa>
 inline uint32_t bits_above(auto at, int bound) {
   using Halves = Vector<int16_t, Isa::width>;
@@ -31,7 +31,7 @@ inline uint32_t bits_above(auto at, int bound) {
   return bits;
 }
 
-// Appends to a string. The rest of its last byte is 0.
+// Appends to a bit string. The rest of its last byte is 0.
 class BitWriter {
  public:
   BitWriter(std::byte* string, uint32_t length)
@@ -52,11 +52,11 @@ class BitWriter {
     pending_ = pending >> (filled + bits % 32) / 8 * 8;
     filled_ = (filled + bits) % 8;
   }
-  // The first `bits` bits of `from`, whose further bits are 0 up to a multiple of 32.
+  // Appends the first `bits` bits of `from`, whose further bits are 0 up to a multiple of 32.
   void append(const std::byte* from, uint32_t bits) {
     append_words(bits, [from](size_t i) { return load<uint32_t>(from + i / 8); });
   }
-  // The same for at most 32 bits.
+  // Appends at most 32 bits.
   void append_word(uint32_t word, uint32_t bits) {
     pending_ |= uint64_t(word) << filled_;
     store(at_, pending_);
@@ -66,8 +66,8 @@ class BitWriter {
 
  private:
   std::byte* at_;
-  uint32_t filled_;   // bits of the byte at at_
-  uint64_t pending_;  // and what they are
+  uint32_t filled_;   // the number of bits used in the byte at at_
+  uint64_t pending_;  // the values of those bits
 };
 
 }  // namespace

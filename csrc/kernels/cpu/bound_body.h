@@ -1,6 +1,6 @@
 // The bound of feedback_rule.h over one instruction set, Isa.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/dequantize_body.h"
 #include "kernels/feedback_rule.h"
@@ -12,7 +12,7 @@ namespace {
 template <class Isa>
 class Bound {
  public:
-  // `residual` may be null.
+  // Sets up the bound for `count` elements. `residual` may be null.
   Bound(const FeedbackRule& rule, const float* in, float* residual, size_t count, uint32_t block)
       : in_(in),
         residual_(residual),
@@ -21,7 +21,7 @@ class Bound {
         limit_(count_ ? rule.limit() : 0),
         share_(rule.share) {}
 
-  // Makes the residual of the elements before `end` the one that is to be added.
+  // Applies the bound to the residual of all elements before `end`.
   [[gnu::always_inline]] void reach(size_t end) {
     while (done_ < end && done_ < count_) apply_to_next_group();
   }
@@ -56,7 +56,7 @@ class Bound {
     return excess_of_span(in, residual);
   }
 
-  // Each lane has the sum of as many neighbouring columns.
+  // Returns the excess of `columns` columns, with each lane summing an equal number of neighbouring ones.
   template <size_t columns>
   [[gnu::always_inline]] F excess_of(const float* in, const float* residual) const {
     if constexpr (columns == kLanes<Isa>) {

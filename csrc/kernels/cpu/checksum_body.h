@@ -1,4 +1,4 @@
-// The sum of checksum.h over one instruction set, Isa. In an anonymous namespace, as reduce_body.h says why.
+// The sum of checksum.h over one instruction set, Isa. In an anonymous namespace; reduce_body.h explains why.
 #pragma once
 #include "core/prefetch.h"
 #include "kernels/cpu/vector.h"

@@ -1,5 +1,5 @@
 // Tables and bit operations that move marked lanes or nibbles to the front, and back to their places.
-// In an anonymous namespace, as reduce_body.h says why.
+// In an anonymous namespace; reduce_body.h explains why.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -7,7 +7,8 @@
 namespace pycoll::kernels {
 namespace {
 
-// For each mask of `lanes` bits, the source of each part of a vector, or -1 for zero. A lane has `parts` parts.
+// Shuffle tables that give, for each mask of `lanes` bits, the source of each part of a vector, or -1 for zero. A lane
+// has `parts` parts.
 template <size_t lanes, size_t parts>
 struct LaneSources {
   alignas(16) int8_t compress[1 << lanes][lanes * parts], expand[1 << lanes][lanes * parts];
@@ -28,7 +29,7 @@ struct LaneSources {
 template <size_t lanes, size_t parts = 1>
 inline constexpr LaneSources<lanes, parts> kLaneSources;
 
-// Of a mask of so many bits.
+// Counts the set bits of a mask of `bits` bits.
 template <size_t bits>
 inline uint32_t ones_of(uint32_t mask) {
 #ifdef __POPCNT__
@@ -38,14 +39,15 @@ inline uint32_t ones_of(uint32_t mask) {
 #endif
 }
 
-// A bit for each nibble that is not zero.
+// Returns a bit for each nibble that is not zero.
 inline uint16_t nonzero_nibbles(uint64_t x) {
   x |= x >> 2, x = (x | x >> 1) & 0x1111111111111111u;
   x = (x | x >> 3) & 0x0303030303030303u, x = (x | x >> 6) & 0x000f000f000f000fu;
   return uint16_t(x * 0x0001001001001000u >> 48);
 }
 
-// For each mask of eight nibbles, those that move down by 1, then by 2, then by 4 places (Hacker's Delight, 7-4).
+// A table, for each mask of eight nibbles, of those that move down by 1, then by 2, then by 4 places (Hacker's Delight,
+// 7-4).
 struct NibbleMoves {
   uint32_t moved[256][3], marked[256];
 
@@ -61,7 +63,7 @@ struct NibbleMoves {
 };
 inline constexpr NibbleMoves kNibbleMoves;
 
-// The nibbles that `mask` does not mark are zero.
+// Moves the marked nibbles to the front. Those that `mask` does not mark must be zero.
 inline uint32_t compress_nibbles(uint32_t x, uint32_t mask) {
   for (uint32_t stage = 0; stage < 3; ++stage) {
     const uint32_t moving = x & kNibbleMoves.moved[mask][stage];

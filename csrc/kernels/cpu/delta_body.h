@@ -11,7 +11,7 @@ namespace delta {
 
 inline constexpr size_t kCountBytes = 2, kHeaderBytes = 3;
 
-// A bit for each of 64 elements, which is set if they differ.
+// Returns a bit for each of 64 elements, which is set if they differ.
 template <class Isa, class T>
 uint64_t differing(const std::byte* a, const std::byte* b) {
   using V = Vector<std::conditional_t<sizeof(T) == 4, uint32_t, uint16_t>, Isa::width>;
@@ -54,12 +54,12 @@ size_t list_changes(const std::byte* base, const std::byte* next, size_t length,
   return count;
 }
 
-// The best order is near the logarithm of the median gap.
+// Returns the Golomb order for the gaps. The best is near the logarithm of the median gap.
 inline size_t gap_order(size_t length, size_t count) {
   return golomb::floor_log2((length - count) * 3 / (4 * count) | 1);
 }
 
-// Differences of -1, 1, -2, 2 become 0, 1, 2, 3.
+// Maps the differences -1, 1, -2, 2, ... to 0, 1, 2, 3, ...
 template <class T>
 uint32_t zigzag(const std::byte* from, const std::byte* to) {
   const int32_t difference = std::make_signed_t<T>(load<T>(to) - load<T>(from));

@@ -7,7 +7,7 @@ namespace pycoll::kernels {
 
 inline constexpr size_t kDeltaSegment = 8192;
 
-// These code one segment of `length` elements. They return its bytes in the patch, or 0 if they fail.
+// Functions that encode or apply one segment of `length` elements. They return its bytes in the patch, or 0 on failure.
 struct DeltaCoder {
   size_t (*encode)(std::byte* base, const std::byte* next, size_t length, std::byte* patch, size_t room);
   size_t (*apply)(std::byte* base, size_t length, const std::byte* patch, size_t bytes, int sign);

@@ -1,4 +1,4 @@
-// Decoding of quantize.h over one instruction set, Isa. In an anonymous namespace, as reduce_body.h says why.
+// Decoding of quantize.h over one instruction set, Isa. In an anonymous namespace; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/grid.h"
 #include "kernels/cpu/quantize_table.h"
@@ -16,7 +16,7 @@ void store_floats(float* to, F v) {
   store(reinterpret_cast<std::byte*>(to), v);
 }
 
-// What becomes of a decoded value.
+// The sinks for decoded values: Into stores them, and Add accumulates them.
 struct Into {
   template <class F>
   static void take(float* out, F value) {

@@ -1,7 +1,7 @@
 // Checking and decoding of elias.h over one instruction set, Isa. The lists of elias_encode.h are rebuilt from the
 // last level up.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/elias_encode.h"
 
@@ -9,10 +9,10 @@ namespace pycoll::kernels {
 namespace {
 namespace elias {
 
-// A record, and where its bit planes are.
+// A parsed record, with the positions of its bit planes.
 class Record {
  public:
-  // Reads nothing outside the record, whatever that holds.
+  // Parses and checks a record. It reads nothing outside the record, whatever that holds.
   EliasFault::Kind parse(const std::byte* record, uint32_t length, uint32_t words) {
     const uint32_t first = load<uint32_t>(record), end = 32 * words, flags = (length + 3) / 4;
     unit = as<float>(first & ~kGrouped), is_grouped = first & kGrouped, levels = 0;
@@ -70,7 +70,7 @@ template <class Isa>
 template <class Isa>
 class Decoder {
  public:
-  // `out` is padded to a multiple of 32.
+  // Decodes one record into `out`, which is padded to a multiple of 32 elements.
   template <class Sink>
   void decode(float* out, uint32_t length, uint32_t words, const std::byte* record) {
     record_.parse(record, length, words);

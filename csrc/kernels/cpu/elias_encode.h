@@ -3,7 +3,7 @@
 // A symbol is twice the magnitude plus the sign bit. Each level writes two bit planes of a list of symbols: their
 // lowest bits, and whether more than the leading one is left. Those with more are compacted into the next list.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/bit_string.h"
 #include "kernels/cpu/compaction.h"
@@ -26,8 +26,8 @@ To converted(From from) {
   return __builtin_convertvector(from, To);
 }
 
-// Each four lanes get the larger of each two neighbours in those lanes of a, and then of b. Floats have one instruction
-// for such a shuffle, which stays within 16 bytes.
+// Returns, in every four lanes, the pairwise maxima of those lanes of a, and then of b. Floats have one instruction for
+// such a shuffle, which stays within 16 bytes.
 template <class V, size_t... i>
 V larger_of_pairs(V a, V b, std::index_sequence<i...>) {
   using F = Vector<float, sizeof(V)>;
@@ -45,7 +45,7 @@ size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift)
   uint32_t *to = symbols, next = kept[0];
   for (size_t i = 0; i < count; i += kGroup) {
     const uint32_t word = next;
-    next = kept[i / kGroup + 1];  // It is loaded ahead of the stores, as bit_places.h says why.
+    next = kept[i / kGroup + 1];  // It is loaded ahead of the stores; bit_places.h explains why.
     U all[kGroup / lanes];
 #pragma GCC unroll 8
     for (size_t v = 0; v < kGroup / lanes; ++v) all[v] = load<U>(bytes_at(symbols + i + v * lanes));
@@ -69,7 +69,7 @@ struct PartlyFed : Fed {
   }
 };
 
-// What is lost unless it is sent.
+// Returns the value that goes to the residual unless it is sent.
 template <class F, class Source>
 F owed(const Source& x, size_t i) {
   return x.template at<F>(i);
@@ -84,7 +84,7 @@ class Encoder {
  public:
   explicit Encoder(float rounding) : rounding_(rounding) {}
 
-  // x is padded, and so is `out`, which gets the decoded values unless it is null.
+  // Encodes one block. `x` is padded, and so is `out`, which gets the decoded values unless it is null.
   template <class Source>
   void encode(Source x, uint32_t length, uint32_t words, std::byte* record, float* out) {
     length_ = length, padded_ = (length + kRun - 1) / kRun * kRun;
@@ -121,8 +121,8 @@ class Encoder {
 
   F sizes_at(size_t i) const { return load<F>(bytes_at(sizes_ + i)); }
 
-  // Finds the sizes, and the largest of each group in any order. Returns the bits of the largest of all, which may be a
-  // NaN.
+  // Computes the weighted magnitudes, and each group's maximum in any order. Returns the bits of the largest of all,
+  // which may be a NaN.
   template <class Source>
   uint32_t measure(Source x) {
     const auto larger = [](S a, S b) { return a > b ? a : b; };
@@ -145,8 +145,8 @@ class Encoder {
     return uint32_t(fold<int(lanes) / 2>(most, larger));
   }
 
-  // The length of the code. The search leaves memory idle, so it fetches half of the next block, and quantize() the
-  // rest. They fetch into the second cache, since the first holds the sizes.
+  // Returns the code's length in bits for a unit. The search leaves memory idle, so it prefetches half of the next
+  // block, and quantize() the rest. Both prefetch into L2, since L1 holds the sizes.
   template <bool has_dead_zone, class Source>
   uint32_t bits_with(float inverse_unit, Source x, size_t fetched) const {
     const float rounding = rounding_;
@@ -210,7 +210,7 @@ class Encoder {
     }
   }
 
-  // True if it is in groups.
+  // Writes the bitmap, and returns true if it is in the grouped form.
   bool write_bitmap(BitWriter& writer) const {
     uint16_t flags[kBlock / kRun + 1] = {};
     uint32_t groups = 0;

@@ -7,7 +7,7 @@ namespace pycoll::kernels {
 namespace {
 namespace golomb {
 
-// Without BMI2, x86 multiplies by an entry of this table faster than it shifts by a variable.
+// A table of powers of two. Without BMI2, x86 multiplies by an entry faster than it shifts by a variable.
 struct Powers {
   uint64_t of_two[64];
   constexpr Powers() : of_two() {
@@ -25,7 +25,7 @@ struct Code {
   size_t bits;
 };
 
-// The code must fit in a word, so order 0 excludes the largest number.
+// Returns the code of a number. The code must fit in a word, so order 0 excludes the largest number.
 inline Code encode(uint32_t number, size_t order) {
   const uint64_t x = number + kPowers.of_two[order];
   const size_t n = floor_log2(x);
@@ -41,7 +41,7 @@ class Writer {
   const std::byte* at() const { return at_; }
   const std::byte* end() const { return at_ + (filled_ > 0); }
 
-  // The first code has at most 32 bits.
+  // Appends two codes, of which the first has at most 32 bits.
   [[gnu::always_inline]] void put(Code first, Code second) {
     if (first.bits + second.bits <= 56) [[likely]]
       return append(first.word | second.word * kPowers.of_two[first.bits], first.bits + second.bits);
@@ -65,7 +65,7 @@ class Writer {
   size_t filled_ = 0;
 };
 
-// Takes any input. Beyond its end it reads zeros, and bytes() then exceeds its size.
+// A decoder that is safe on any input. Beyond its end it reads zeros, and bytes() then exceeds its size.
 class Reader {
  public:
   Reader(const std::byte* in, size_t size) : in_(in), size_(size) {}
@@ -84,7 +84,7 @@ class Reader {
   }
 
  private:
-  // At least 57 bits.
+  // Returns at least 57 bits, from `bit` on.
   [[gnu::always_inline]] uint64_t peek(size_t bit) const {
     if (bit / 8 + 8 <= size_) [[likely]]
       return load<uint64_t>(in_ + bit / 8) >> bit % 8;

@@ -1,5 +1,5 @@
-// How 32 elements are coded on each grid of quantize.h, over one instruction set, Isa: t to codes in lanes, codes to
-// values, and both to and from memory.
+// Codes groups of 32 elements on each grid of quantize.h, for one instruction set, Isa: scaled values t to codes, codes
+// to values, and codes to and from memory.
 #pragma once
 #include "kernels/cpu/vector.h"
 
@@ -17,7 +17,7 @@ using Codes = BitsOf<Floats<Isa>>[kGroup / kLanes<Isa>];  // a code in the low b
 template <class Isa>
 using Values = Floats<Isa>[kGroup / kLanes<Isa>];
 
-// Added to a float of less than 2^22, rounds it to nearest even and leaves the integer in its low bits.
+// Adding this to a float below 2^22 rounds it to nearest even and leaves the integer in its low bits.
 inline constexpr float kShift = 0x1.8p23f;
 
 struct Nearest {
@@ -31,10 +31,11 @@ template <class Isa>
 struct Stochastic {
   using F = Floats<Isa>;
   using U = BitsOf<F>;
-  const uint32_t* words;  // of element 0 and on
+  const uint32_t* words;  // the random words, from element 0 on
 
-  // The result is ceil(t - random). In fixed point with 14 fraction bits, that difference comes out between 0.5 units
-  // too low and 1.5 too high. So it decides the result unless its fraction is 0 or 1, which also covers all clamping.
+  // Returns ceil(t - random) + kShift. In fixed point with 14 fraction bits, that difference comes out between 0.5
+  // units too low and 1.5 too high. So it decides the result unless its fraction is 0 or 1, which also covers all
+  // clamping.
   F shifted(F t, size_t i, float top) const {
     constexpr float kFixedPoint = 0x1.8p9f;
     const U word = load<U>(reinterpret_cast<const std::byte*>(words + i));
@@ -54,14 +55,14 @@ struct Stochastic {
   }
 };
 
-// Codes are the low bits of t + kShift.
+// The base of integer grids, whose codes are the low bits of t + kShift.
 struct IntegerGrid {
   static constexpr bool has_scale_of_mean = false, rounds = true;
   template <class F>
   static F value(BitsOf<F> code) {
     return as<F>(code) - kShift;
   }
-  // Signed bytes to values.
+  // Converts signed bytes to floats.
   template <class Isa>
   static void widen(const std::byte* bytes, Values<Isa>& values) {
     using Signed = Vector<int32_t, Isa::width>;
@@ -146,7 +147,7 @@ struct Fp8Grid {
   }
 };
 
-// A value is 1 or -1; a code is the whole value's sign.
+// The 1-bit grid, whose values are 1 and -1 and whose code is the sign bit.
 struct BitGrid {
   static constexpr bool has_scale_of_mean = true, rounds = false;
   static constexpr size_t bits = 1;

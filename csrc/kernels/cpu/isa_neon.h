@@ -87,7 +87,7 @@ struct Neon {
   }
 
  private:
-  // Four bytes, each of which fills a lane of 32 bits.
+  // Loads four bytes, and repeats each across a 32-bit lane.
   static uint8x16_t load_fourfold(const std::byte* from) {
     const uint8x16_t places = {0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2, 3, 3, 3, 3};
     return vqtbl1q_u8(as<uint8x16_t>(vdupq_n_u32(load<uint32_t>(from))), places);

@@ -1,4 +1,4 @@
-// Any processor: vectors of 16 bytes, which the compiler splits where there are none.
+// The portable instruction set: vectors of 16 bytes, which the compiler splits where the processor has none.
 #pragma once
 #include "kernels/cpu/compaction.h"
 #include "kernels/cpu/vector.h"
@@ -6,10 +6,10 @@
 namespace pycoll::kernels {
 namespace {
 
-// What GNU vectors leave to each instruction set. U is a vector of 32-bit lanes, F one of f32.
+// The operations that GNU vectors lack, for each instruction set. U is a vector of 32-bit lanes, F one of f32.
 struct Scalar {
   static constexpr size_t width = 16;
-  // Integers of 16 bits in the low halves of lanes, and f16 as f32 (NaN is canonical already when stored).
+  // These load and store 16-bit integers in the low halves of lanes, and f16 as f32 (stored NaNs are canonical).
   template <class U>
   static U load_u16(const std::byte* from) {
     return __builtin_convertvector(load<Vector<uint16_t, width / 2>>(from), U);
@@ -27,7 +27,7 @@ struct Scalar {
   static void store_f16(std::byte* to, F v) {
     store_u16(to, narrow_f16(v));
   }
-  // Bytes of each lane, signed or not.
+  // These load one signed or unsigned byte into each lane.
   template <class U>
   static U load_i8(const std::byte* from) {
     using Signed = Vector<int32_t, width>;
@@ -37,13 +37,13 @@ struct Scalar {
   static U load_u8(const std::byte* from) {
     return __builtin_convertvector(load<Vector<uint8_t, width / 4>>(from), U);
   }
-  // The low bytes of 32 lanes.
+  // Stores the low bytes of 32 lanes.
   template <class U>
   static void store_low_bytes(std::byte* to, const U (&v)[8]) {
     using Narrow = Vector<uint8_t, width / 4>;
     for (size_t i = 0; i < 8; ++i) store(to + 4 * i, __builtin_convertvector(v[i], Narrow));
   }
-  // Bytes from and to lanes of 16 bits.
+  // A vector of 16-bit lanes, with loads and stores of one byte per lane.
   using Pairs = Vector<uint16_t, 16>;
   static Pairs load_pairs(const std::byte* from) {
     return __builtin_convertvector(load<Vector<uint8_t, 8>>(from), Pairs);
@@ -52,18 +52,18 @@ struct Scalar {
     using Narrow = Vector<uint8_t, 8>;
     store(to, __builtin_convertvector(v, Narrow));
   }
-  // The sign bits of all lanes, the first one lowest.
+  // Returns the sign bits of all lanes, the first one lowest.
   template <class U>
   static uint32_t signs(U v) {
     return (v[0] >> 31) | (v[1] >> 31 << 1) | (v[2] >> 31 << 2) | (v[3] >> 31 << 3);
   }
-  // The same of two vectors of 16-bit lanes, each of which is all ones or 0.
+  // Returns a bit for each 16-bit lane of two vectors, whose lanes are all ones or 0.
   template <class H>
   static uint32_t signs_of_halves(H a, H b) {
     const auto bytes = [](H v) { return as<uint64_t>(__builtin_convertvector(v, Vector<int8_t, 8>)); };
     return signs_of_bytes(Vector<uint64_t, width>{bytes(a), bytes(b)});
   }
-  // The same of one vector of such bytes.
+  // Returns a bit for each byte of a vector, whose bytes are all ones or 0.
   template <class B>
   static uint32_t signs_of_bytes(B v) {
     const auto bits = [](uint64_t bytes) {
@@ -72,7 +72,7 @@ struct Scalar {
     const auto words = as<Vector<uint64_t, width>>(v);
     return bits(words[0]) | bits(words[1]) << 8;
   }
-  // Signed lanes, clamped to signed bytes.
+  // Narrows signed lanes to signed bytes, with saturation.
   template <class S>
   static Vector<int8_t, width> saturate(const S (&v)[4]) {
     int32_t wide[width];
@@ -88,19 +88,19 @@ struct Scalar {
     const auto found = as<Vector<uint64_t, width>>((v & bits) == 0);
     return found[0] | found[1];
   }
-  // The lanes that `mask` marks, moved to the front. The other lanes mean nothing.
+  // Moves the lanes that `mask` marks to the front. The other lanes are undefined.
   template <class U>
   static U compress(U v, uint32_t mask) {
     const int8_t* const from = kLaneSources<4>.compress[mask];
     return U{v[from[0]], v[from[1]], v[from[2]], v[from[3]]};
   }
-  // The first lanes, moved to those that `mask` marks. The other lanes are 0.
+  // Moves the first lanes to those that `mask` marks. The other lanes are 0.
   template <class U>
   static U expand(U v, uint32_t mask) {
     const int8_t* const from = kLaneSources<4>.expand[mask];
     return U{v[from[0] & 3], v[from[1] & 3], v[from[2] & 3], v[from[3] & 3]} & as<U>((mask & U{1, 2, 4, 8}) != 0);
   }
-  // Products of the low halves of lanes of 64 bits.
+  // Multiplies the low halves of 64-bit lanes.
   template <class Wide>
   static Wide multiply_low(Wide a, Wide b) {
     return (a & 0xffffffffu) * (b & 0xffffffffu);

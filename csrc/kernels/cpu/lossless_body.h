@@ -7,7 +7,8 @@
 namespace pycoll::kernels::lossless {
 namespace {
 
-// For each byte of unary codes: the zeros before each set bit, the number of set bits, and the zeros after the last.
+// A table that has, for each byte of unary codes, the zeros before each set bit, the number of set bits, and the zeros
+// after the last.
 struct UnaryTable {
   uint64_t runs[256]{}, count[256]{}, rest[256]{};
   constexpr UnaryTable() {
@@ -37,7 +38,7 @@ struct Loops {
   static void put(uint8_t* to, auto value) { memcpy(to, &value, sizeof value); }
   static V swap_nibbles(V x) { return x << 4 | x >> 4; }
 
-  // Each level separates the even bytes from the odd ones.
+  // Splits elements into byte planes. Each level separates the even bytes from the odd ones.
   template <size_t width>
   static void split_as(const uint8_t* elements, size_t count, uint8_t* const* planes) {
     for (size_t at = 0; at < count; at += kLanes) {
@@ -95,8 +96,8 @@ struct Loops {
     return kept;
   }
 
-  // Returns the base, which centres the symbols on the mean of the nonzero bytes. So the code follows the scale of each
-  // row of a matrix.
+  // Converts a group to symbols, and returns the base, which centres the symbols on the mean of the nonzero bytes. So
+  // the code follows the scale of each row of a matrix.
   [[gnu::always_inline]] static uint8_t to_symbols(const uint8_t* group, uint8_t model, V* symbols) {
     const auto kept_bits = uint8_t(255 >> model);
     V64 sums{};
@@ -130,7 +131,7 @@ struct Loops {
     }
   }
 
-  // Bit planes begin with the highest, and have a bit for each byte of the group.
+  // Writes the low `bits` bits of a group as bit planes, the highest first.
   [[gnu::always_inline]] static void put_low_bits(const V* x, unsigned bits, uint8_t*& to) {
     for (unsigned shift = 8 - bits; shift < 8; ++shift)
       for (size_t i = 0; i < kVectors; ++i, to += sizeof(Mask)) put(to, Ops::top_bits(V(V16(x[i]) << shift)));
@@ -140,7 +141,7 @@ struct Loops {
       for (size_t i = 0; i < kVectors; ++i, from += sizeof(Mask)) x[i] = x[i] + x[i] - Ops::expand(get<Mask>(from));
   }
 
-  // Each word gets the unary codes of its eight quotients in its low seven bytes, and their length in the last.
+  // Returns words that have the unary codes of eight quotients in their low seven bytes, and their length in the last.
   static V unary_words(V quotients) {
     const V32 ends = V32(quotients) * 0x01010101u + 0x03020100u, one = V32{} + 1u;
     const V64 codes(
@@ -192,7 +193,7 @@ struct Loops {
     code.escapes = uint16_t(escapes);
   }
 
-  // No valid byte is zero, so a run of zeros comes from two bytes at most.
+  // Decodes the unary quotients. No valid byte is zero, so a run of zeros comes from two bytes at most.
   static bool read_quotients(const uint8_t* unary, size_t bytes, uint8_t* quotients, size_t count) {
     uint64_t at = 0, rest = 0;
     const auto read = [&](uint8_t byte) {
@@ -229,7 +230,7 @@ struct Loops {
     return in.escapes == end;
   }
 
-  // Exponents of float32 and bfloat16 nearly always get the same parameters, so those have loops of their own.
+  // Whether the code has the usual parameters of float32 and bfloat16 exponents, which get specialized loops.
   static bool is_usual(const RiceCode& code) { return code.model == 0 && code.remainder_bits == 1; }
 
   static void encode(const uint8_t* plane, size_t groups, RiceCode& code, Sections<uint8_t> out) {

@@ -13,19 +13,19 @@ struct PortableBytes {
   using V64 = Vector<uint64_t, 16>;
   using Mask = uint16_t;
 
-  // The highest bit of each byte.
+  // Returns the highest bit of each byte.
   static Mask top_bits(V x) {
     const auto gather = [](uint64_t word) { return (word & 0x8080808080808080) * 0x0002040810204081 >> 56; };
     return Mask(gather(V64(x)[0]) | gather(V64(x)[1]) << 8);
   }
-  // 255 for each set bit, and 0 for the others.
+  // Returns 255 for each set bit, and 0 for the others.
   static V expand(Mask mask) {
     constexpr uint64_t kOnes = 0x0101010101010101;
     const V64 copies{uint8_t(mask) * kOnes, uint8_t(mask >> 8) * kOnes};
     return V(V(copies & 0x8040201008040201) != 0);
   }
   static V table(const uint8_t* entries) { return load<V>(reinterpret_cast<const std::byte*>(entries)); }
-  // Indices are below 16.
+  // Looks up each index, which is below 16, in the table.
   static V look_up(V table, V indices) {
 #if defined(__aarch64__)
     return V(vqtbl1q_u8(uint8x16_t(table), uint8x16_t(indices)));
@@ -34,7 +34,7 @@ struct PortableBytes {
     return indices;
 #endif
   }
-  // Partial sums, which total() adds up.
+  // Returns partial sums, which total() adds up.
   static V64 sum_bytes(V x) { return (V64(x) & 0x00ff00ff00ff00ff) + (V64(x) >> 8 & 0x00ff00ff00ff00ff); }
   static unsigned total(V64 x) { return unsigned((x[0] + x[1]) * 0x0001000100010001 >> 48); }
   static void unzip(V a, V b, V& even, V& odd) {

@@ -11,7 +11,7 @@
 namespace pycoll::kernels::low_rank {
 namespace {
 
-// width: the bytes of a vector.
+// A team of one thread, whose vectors have `width` bytes.
 template <size_t width>
 struct OneThread {
   void sync() {}

@@ -14,8 +14,8 @@
 namespace pycoll::kernels {
 namespace {
 
-// The words of successive elements, from how.index on. They are generated in batches of several vectors, because each
-// round of one vector waits for a multiplication.
+// A generator of the random words of successive elements, from how.index on. They are generated in batches of several
+// vectors, because each round of one vector waits for a multiplication.
 template <class Isa>
 class PhiloxWords {
  public:
@@ -30,7 +30,7 @@ class PhiloxWords {
       for (int i = 0; i < 2; ++i) keys_[round][i] = splat<Words>(uint32_t(how.seed >> 32 * i) + round * kPhiloxWeyl[i]);
   }
 
-  // The next `count` words, at most kMostBlock, which are valid until the next call. Calls before_batch(i) with
+  // Returns the next `count` words, at most kMostBlock, which are valid until the next call. Calls before_batch(i) with
   // i = 0, kBatch, ... for each batch that it generates.
   const uint32_t* take(size_t count, auto before_batch) {
     if (const size_t used = taken_ / kBatch * kBatch) {
@@ -50,7 +50,8 @@ class PhiloxWords {
   using Wide = Vector<uint64_t, Isa::width>;
   static constexpr size_t kRounds = 10, kBlocks = Isa::width / 4;
 
-  // In every four lanes, these elements of the eight that a and b have there. x86 has such shuffles only for floats.
+  // Picks, in every four lanes, these elements of the eight that a and b have there. x86 has such shuffles only for
+  // floats.
   template <size_t... from>
   static Words pick(auto a, auto b) {
     return [&]<size_t... lane>(std::index_sequence<lane...>) {
@@ -60,7 +61,8 @@ class PhiloxWords {
     }(std::make_index_sequence<kBlocks>());
   }
 
-  // The middle two of every four lanes come out swapped. Words 2 and 3 are kept in that order, so no round undoes it.
+  // The high and low words of a product. The middle two of every four lanes come out swapped. Words 2 and 3 are kept in
+  // that order, so no round undoes it.
   struct Product {
     Words high, low;
     Product(Words x, uint32_t factor) {
@@ -70,8 +72,9 @@ class PhiloxWords {
     }
   };
 
-  // Batches are aligned, so their blocks differ only in the first word of the counter, and the vectors share half of
-  // the first two rounds. Blocks are assigned to lanes so that transposing every four lanes puts the words in order.
+  // Generates one batch. Batches are aligned, so their blocks differ only in the first word of the counter, and the
+  // vectors share half of the first two rounds. Blocks are assigned to lanes so that transposing every four lanes puts
+  // the words in order.
   template <size_t... lane>
   PYCOLL_KEEP_ORDER void generate(std::byte* to, std::index_sequence<lane...>) const {
     Words c0[kVectors], c1[kVectors], c2[kVectors], c3[kVectors];
@@ -104,7 +107,7 @@ class PhiloxWords {
   Words keys_[kRounds][2];
   uint32_t words_[kMostBlock + kBatch];
   const uint32_t step_, stream_;
-  uint64_t block_;  // the first of the next batch
+  uint64_t block_;  // the first block of the next batch
   size_t taken_, filled_ = 0;
 };
 

@@ -7,7 +7,7 @@ namespace pycoll::kernels {
 namespace {
 namespace product {
 
-// A part of the result that stays in registers. It adds the products [begin, end).
+// Adds the products [begin, end) to a tile of the result, which stays in registers.
 template <class F, size_t rows, size_t vectors>
 inline void add_tile(const MatrixProduct& p, size_t row, size_t column, size_t begin, size_t end) {
   const size_t down = p.is_transposed ? 1 : p.inner, along = p.is_transposed ? p.rows : 1, columns = p.columns;
@@ -28,7 +28,7 @@ inline void add_tile(const MatrixProduct& p, size_t row, size_t column, size_t b
     store(out + i / vectors * columns * sizeof(float) + i % vectors * sizeof(F), sums[i / vectors][i % vectors]);
 }
 
-// Columns that fill no vector of `width` bytes take narrower ones.
+// Adds the products [begin, end) to some rows. Columns that fill no vector of `width` bytes take narrower ones.
 template <size_t width, size_t rows>
 inline void add_rows(const MatrixProduct& p, size_t row, size_t column, size_t begin, size_t end) {
   if constexpr (width < 16) {
@@ -46,7 +46,7 @@ template <class Isa>
 void add(const MatrixProduct& given) {
   const MatrixProduct p = given;  // Stores to the result cannot change a copy.
   if (p.columns == 0) return;
-  // So many rows of b stay in the cache while all rows of the result pass.
+  // This many rows of b stay in the cache while all rows of the result pass.
   const size_t depth = 16 + 16384 / p.columns;
   for (size_t begin = 0; begin < p.inner; begin += depth) {
     const size_t end = begin + depth < p.inner ? begin + depth : p.inner;

@@ -1,7 +1,7 @@
 // The kernels of quantize.h over one instruction set, Isa. A block is read twice, the second time from L1: once for its
 // scale, once for its codes and what they lose. A shorter last block is padded with zeros on the stack.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/bound_body.h"
 #include "kernels/cpu/checksum_body.h"
@@ -17,7 +17,7 @@ inline constexpr size_t kLineFloats = 16, kPrefetched = 512;  // elements of a c
 
 enum class Cache { second = 2, first = 3 };  // These are the levels as __builtin_prefetch numbers them.
 
-// What is quantized: in, or in + residual, which then takes what is lost.
+// The sources of a quantizer: Plain reads `in`; Fed reads in + residual, and stores the error in the residual.
 struct Plain {
   const float* in;
   template <class F>
@@ -51,7 +51,7 @@ struct Fed {
   Fed from(size_t i) const { return {in + i, residual + i}; }
 };
 
-// Values on the stack, which become what they lose.
+// A source of values on the stack, which are replaced by their quantization error.
 struct InPlace {
   float* values;
   template <class F>
@@ -65,12 +65,12 @@ struct InPlace {
   void prefetch(size_t) const {}
 };
 
-// Lanes l and l ^ by change places, which mostly needs no slow shuffle across the halves of a register.
+// Swaps lanes l and l ^ by, which mostly needs no slow shuffle across the halves of a register.
 template <int by, class V, size_t... lane>
 V exchange(V v, std::index_sequence<lane...>) {
   return __builtin_shufflevector(v, v, (lane ^ by)...);
 }
-// combine(... combine(v, v exchanged by half of the lanes) ..., by 1): lane 0 holds all.
+// Reduces all lanes with `combine` in a butterfly, from the distance `by` down to 1.
 template <int by, class V, class Combine>
 LaneOf<V> fold(V v, Combine combine) {
   if constexpr (by == 0) {
@@ -109,7 +109,7 @@ float sum_of_sizes(const Source& x, size_t count) {
   return fold<int(kLanes<Isa>) / 2>(sums[0], [](F a, F b) { return a + b; });
 }
 
-// `padded` elements of which the first `count` are not padding.
+// Returns the scale of a block of `padded` elements, of which the first `count` are not padding.
 template <class Isa, class Grid, class Source>
 float scale_of(const Source& x, size_t padded, size_t count) {
   if constexpr (Grid::has_scale_of_mean) {
@@ -155,8 +155,8 @@ template <class Isa, class Grid, class Source, class Rounding>
   encode<Isa, Grid>(x, padded, rounding, scale, codes);
 }
 
-// The scale of a block is computed before the block in front of it is encoded: its divisions take as long as half of
-// that, and nothing waits for them. rounding_of(x, count) gives the rounding of each block in turn.
+// Encodes whole blocks. Each scale is computed one block ahead, so that nothing waits for its divisions, which take
+// half as long as encoding a block. rounding_of(x, count) gives the rounding of each block in turn.
 template <class Isa, class Grid, class Source>
 void encode_whole(const Quantization& job, Source x, size_t blocks, Bound<Isa>& bound, auto rounding_of) {
   const size_t block = job.how.block;
@@ -171,7 +171,7 @@ void encode_whole(const Quantization& job, Source x, size_t blocks, Bound<Isa>& 
   }
 }
 
-// The shorter block that follows `blocks` whole ones, padded with zeros.
+// Encodes the shorter block that follows `blocks` whole ones, padded with zeros.
 template <class Isa, class Grid>
 void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
   const size_t first = blocks * job.how.block, count = job.count - first;
@@ -223,7 +223,7 @@ void quantize(const Quantization& job) {
   encode_blocks<Isa, Grid>(job, [](auto, size_t) { return Nearest{}; });
 }
 
-// E is Float16 or BFloat16 of reduce_body.h; F a vector, or float for the rest.
+// Narrows elements to E, which is Float16 or BFloat16 of reduce_body.h. F is a vector, or float for the tail.
 template <class E, class F, class Source>
 void halve_at(const Source& x, size_t i, std::byte* halves) {
   const F value = x.template at<F>(i);

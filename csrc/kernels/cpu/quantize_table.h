@@ -15,7 +15,7 @@ struct Quantization {
 
 struct Dequantization {
   uint32_t block;
-  float* out;  // or what is added to
+  float* out;  // the output, or the accumulator
   size_t count;
   const std::byte *scales, *codes;
 };

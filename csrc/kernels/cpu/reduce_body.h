@@ -12,7 +12,7 @@
 namespace pycoll::kernels {
 namespace {
 
-// 16-bit values from and to the low halves of the lanes of BitsOf<F>: one, or a vector of them.
+// These load and store 16-bit values in the low halves of the lanes of BitsOf<F>, a scalar or a vector.
 template <class Isa, class F>
 BitsOf<F> load_halves(const std::byte* from) {
   if constexpr (IsVector<F>) {
@@ -30,7 +30,7 @@ void store_halves(std::byte* to, U halves) {
   }
 }
 
-// How an element type is read and written, as one Traffic or as a Vector of `lanes`.
+// How an element type is read and written, as one scalar (Traffic) or as a Vector of `lanes`.
 template <class Isa, class T>
 struct Direct {
   using Traffic = T;
@@ -57,7 +57,7 @@ struct Bool : Direct<Isa, uint8_t> {
   }
 };
 
-// Only for prod: other operators see components.
+// A complex element type, which only prod needs, since other operators work on the components.
 template <class Isa, class T>
 struct Pair : Direct<Isa, T> {
   using Traffic = Pairs<kernels::Vector<T, 2 * sizeof(T)>>;
@@ -102,7 +102,7 @@ struct Float16 : Direct<Isa, float> {
   }
 };
 
-// The compiler must not know that `i` counts: it would vectorize or unroll loops over less than a vector.
+// Hides the value of `i` from the compiler, which would vectorize or unroll loops over less than a vector.
 inline void opaque(size_t& i) {
   asm volatile("" : "+r"(i));
 }
@@ -153,14 +153,14 @@ template <class Dst, class Src>
   }
 }
 
-inline constexpr size_t kBlockBytes = 4096;  // of partial results: a small part of L1, long enough for the prefetchers
+inline constexpr size_t kBlockBytes = 4096;  // partial results: a small part of L1, long enough for the prefetchers
 
 // The loops of one operator on one element type, so that what calls them block by block is compiled once.
 struct Loops {
   using Combine = void (*)(std::byte*, const std::byte*, const std::byte*, size_t);
-  Combine first, next, last;  // two sources to a partial result; that and a source to another; or to the result
+  Combine first, next, last;  // source op source; partial op source; the last step, into dst
   void (*finish)(std::byte*, const std::byte*, size_t, int);
-  size_t bytes, block;  // of an element; elements in kBlockBytes of partial results
+  size_t bytes, block;  // bytes per element; elements in kBlockBytes of partial results
 };
 
 [[gnu::noinline]] inline void reduce_by_blocks(const Reduction& job, const Loops& loops) {

@@ -22,7 +22,7 @@ struct PairSum {
   int divisor;
 };
 
-// Null where reduce.cc never looks: it asks for what kernel_of() returns.
+// The kernels of one instruction set. Entries are null for combinations that kernel_of() never returns.
 struct Table {
   void (*reduce[kReduceOps][kDTypes])(const Reduction&);
   void (*sum_pair[kDTypes])(const PairSum&);  // floating types only

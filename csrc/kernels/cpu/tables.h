@@ -20,7 +20,8 @@ struct LowRankTable {
   decltype(&low_rank::run_task) run;
 };
 
-// An entry is null where the instruction set has no such body, or is not compiled in.
+// The kernel tables of one instruction set. An entry is null where the instruction set has no such body, or is not
+// compiled in.
 struct Tables {
   const Table* reduce;
   const QuantizeTable* quantize;
@@ -34,7 +35,7 @@ struct Tables {
 };
 extern const Tables kScalarTables, kNeonTables, kAvx2Tables, kAvx512Tables;
 
-// The best one that is not above the level in use.
+// Returns the table of the best instruction set that has one and is not above the level in use.
 template <class Entry>
 const Entry& pick(const Entry* Tables::* entry) {
   static constexpr const Tables* kByLevel[] = {&kScalarTables, &kNeonTables, &kAvx2Tables, &kAvx512Tables};

@@ -1,5 +1,5 @@
 // The entries of a tile, and the exact cutoff among the few elements that tile_select.h cannot tell apart.
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/quantize_body.h"
 #include "kernels/cpu/tile_positions.h"
@@ -28,7 +28,7 @@ struct alignas(64) Entries {
   void scatter(float* x) const {
     for_places(positions, count, [&](size_t i, size_t place) { x[place] = values[i]; });
   }
-  // If any element of the tile is not finite, one of the largest is not.
+  // Whether the tile has a NaN or an infinity. If it has, one is among the entries, which are the largest.
   bool has_non_finite() const {
     int32_t most = 0;
     for (size_t i = 0; i < count; ++i) {
@@ -60,25 +60,26 @@ struct Prefetcher {
 };
 inline constexpr size_t kBurst = 8;  // lines that are prefetched between two steps
 
-inline constexpr int kFew = 32;  // elements that are quicker to compare than to tell apart by another pass
+inline constexpr int kFew = 32;  // candidates that are quicker to rank than to narrow by another pass
 
 template <class V>
 int total(V v) {
   return fold<int(sizeof(V) / sizeof(v[0])) / 2>(v, [](V a, V b) { return a + b; });
 }
 
-// Roughly log2(count + 4), plus a constant. In the tail of a distribution, it is nearly linear in the bits of a bound.
+// Returns roughly log2(count + 4), plus a constant. In the tail of a distribution, it is nearly linear in the bits of a
+// bound.
 inline float log_of(int count) {
   return float(as<int32_t>(float(count + 4))) * 0x1p-23f;
 }
 
-// The magnitudes above `size` are chosen, and the first `ties` of those that equal it.
+// A selection cutoff: magnitudes above `size` are chosen, and the first `ties` of those that equal it.
 struct Cutoff {
   int32_t size;
   int ties;
 };
 
-// For at most kFew magnitudes: counts for each how many are larger. `sizes` has room for kFew more.
+// Finds the cutoff among at most kFew magnitudes, by counting the larger ones for each. `sizes` has room for kFew more.
 template <class Isa>
 Cutoff cutoff_by_rank(int32_t* sizes, size_t count, int missing) {
   using Sizes = Vector<int32_t, Isa::width>;
@@ -99,7 +100,8 @@ Cutoff cutoff_by_rank(int32_t* sizes, size_t count, int missing) {
   return {fold<kLanes<Isa> / 2>(size, least), fold<kLanes<Isa> / 2>(ties, least)};
 }
 
-// For any number of magnitudes. Before each step, enough of them are above `low`, and too few above `high`.
+// Finds the cutoff among any number of magnitudes by bisection. Before each step, enough of them are above `low`, and
+// too few above `high`.
 template <class Isa>
 Cutoff cutoff_by_bisection(int32_t* sizes, size_t count, int missing) {
   using Sizes = Vector<int32_t, Isa::width>;

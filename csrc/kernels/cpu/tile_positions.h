@@ -1,5 +1,5 @@
 // The positions of a tile's entries over one instruction set, Isa: a bitmap, or the code of Elias and Fano, whose low
-// bits lie in one string for each of them. In an anonymous namespace, as reduce_body.h says why.
+// bits lie in one string for each of them. In an anonymous namespace; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/bit_places.h"
 #include "kernels/cpu/grid.h"
@@ -12,14 +12,14 @@ namespace tiled {
 // Room for the positions of a tile, and for what whole groups and list_ones() write behind them.
 using Positions = uint16_t[kMostTile + 2 * kGroup];
 
-// `count` positions, which zeros pad up to the record's entries and 32 more.
+// Writes `count` positions in the Elias-Fano code. Zeros must pad them up to the record's entries and 32 more.
 template <class Isa>
 void write_elias_fano(const TileRecord& record, const uint16_t* positions, size_t count, BitWriter& writer) {
   using Halves = Vector<int16_t, Isa::width>;
   constexpr size_t lanes = Isa::width / 2;
   const uint32_t low_bits = record.low_bits;
   const auto halves_at = [](const uint16_t* at) { return load<Halves>(bytes_at(at)); };
-  // A byte for each mark at first: to set bits of one word, each entry would wait for the one before.
+  // Marks are first set as bytes, since setting bits of one word would make each entry wait for the one before.
   alignas(Halves) int8_t marks[kMostTile];
   alignas(Halves) uint16_t marked[kMostTile / 4];
   memset(marks, 0, record.mark_bits + kGroup);
@@ -58,7 +58,7 @@ struct Marks {
   }
 };
 
-// Of a record with no more marks than entries. Returns their number.
+// Decodes the positions of a record that has no more marks than entries, and returns their number.
 template <class Isa>
 size_t read_positions(const TileRecord& record, const std::byte* bits, const Marks& marks, Positions& positions) {
   using Halves = Vector<uint16_t, Isa::width>;

@@ -1,9 +1,9 @@
-// Which elements of a tile are the largest, over one instruction set, Isa. Nothing is sorted. A sample predicts the
+// Selects the largest elements of a tile, over one instruction set, Isa. Nothing is sorted. A sample predicts the
 // cutoff, magnitudes become 8-bit keys on a scale around it, and a few passes count the keys above a guess until two
 // guesses have few keys between them. Only those elements are compared by all of their bits. Predictions and guesses
 // change the time, and never the result.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/tile_entries.h"
 
@@ -13,7 +13,7 @@ namespace tiled {
 
 inline constexpr int kLeastKey = INT8_MIN, kMostKey = INT8_MAX;
 
-// A size is the bits of a magnitude. Its key is (size - centre) >> shift, saturated. A zero always has the least key.
+// Maps a size (the bits of a magnitude) to the key (size - centre) >> shift, saturated. Zero always has the least key.
 struct KeyScale {
   static constexpr int kFinest = 13, kOctave = 23;  // shifts
   int32_t centre;
@@ -23,7 +23,7 @@ struct KeyScale {
     const int64_t least = (kMostKey << shift) + 1, most = INT32_MAX - least;
     return {int32_t(size < least ? least : size > most ? most : size), shift};
   }
-  // The largest size that has this key, which is not the greatest key.
+  // Returns the largest size that has this key, which must not be the greatest key.
   int32_t top_of(int key) const { return centre + ((key + 1) << shift) - 1; }
 };
 
@@ -37,7 +37,7 @@ class Selector {
     stride_ = length_ / sampled_;
   }
 
-  // Where there is a residual, it becomes in + residual. The next tile is `ahead` elements on.
+  // Selects a tile's entries. Any residual becomes in + residual. The next tile is `ahead` elements on.
   void choose(const float* in, float* residual, size_t ahead, Entries& to) {
     x_ = feedback ? residual : in;
     prefetch = {in + ahead, x_ + ahead, 0, ahead};
@@ -48,7 +48,7 @@ class Selector {
     collect(bracket, to);
   }
 
-  // After the tile's values have changed.
+  // Repeats the selection after the tile's values have changed.
   [[gnu::cold]] void choose_again(Entries& to) {
     rescale(scale_);
     collect(find_bracket(), to);
@@ -62,14 +62,14 @@ class Selector {
   using Sizes = Vector<int32_t, Isa::width>;
   static constexpr size_t kKeys = Isa::width, kVectors = kSpan / kKeys;
 
-  // The keys above `high` are chosen, and those up to `low` are not.
+  // A range of keys around the cutoff: those above `high` are chosen, and those up to `low` are not.
   struct Bracket {
     int low, high;
-    int above_low, above_high;  // their numbers, of which the first may be an upper bound
+    int above_low, above_high;  // the counts of keys above each; the first may be an upper bound
     int between() const { return above_low - above_high; }
   };
 
-  // The mean of the largest sizes of groups of about length / wanted elements, which is near the cutoff.
+  // Returns the mean of the largest sizes of groups of about length / wanted elements, which is near the cutoff.
   int32_t sample(const float* in, const float* residual) const {
     if (length_ < kLanes<Isa>) return 0;
     Sizes sum{};
@@ -136,8 +136,9 @@ class Selector {
     return total(sums);
   }
 
-  // The secant method on the logarithm of the count, from the last tiles' slope on. Guesses aim a little beyond the
-  // wanted count, so that the bracket closes from both sides. Bisection bounds the number of passes.
+  // Brackets the cutoff by the secant method on the logarithm of the count, from the last tiles' slope on. Guesses aim
+  // a little beyond the wanted count, so that the bracket closes from both sides. Bisection bounds the number of
+  // passes.
   Bracket search(int guess) {
     // Zeros are never chosen, so the least key needs no count where only they have it.
     const int floor = scale_.top_of(kLeastKey) ? kLeastKey - 1 : kLeastKey;
@@ -168,7 +169,8 @@ class Selector {
     return scale_.centre + (int64_t(b.low + b.high + 2) << scale_.shift) / 2;
   }
 
-  // The next tile gets a finer scale if many elements share the cutoff's key, and a coarser one if that key saturated.
+  // Brackets the cutoff, on other scales if necessary. The next tile gets a finer scale if many elements share the
+  // cutoff's key, and a coarser one if that key saturated.
   Bracket find_bracket() {
     Bracket b = search(0);
     if (b.between() <= kFew || b.low == kLeastKey) return b;
@@ -211,7 +213,7 @@ class Selector {
     to.gather(x_);
   }
 
-  // `nonzero` has a bit for each word of `between` that is not 0, the last word's lowest.
+  // Chooses among the elements in the bracket. `nonzero` has a bit for each nonzero word of `between`, the last lowest.
   void choose_between(const Bracket& bracket, const uint64_t* between, uint64_t nonzero, uint64_t* chosen) const {
     uint16_t places[kMostTile];
     int32_t sizes[kMostTile + kFew];
@@ -240,7 +242,7 @@ class Selector {
   const float* x_ = nullptr;
   KeyScale scale_{};
   int shift_ = 17;
-  int64_t distance_ = 0;  // of the cutoff below the sample's result: a moving average
+  int64_t distance_ = 0;  // a moving average of how far the cutoff lies below the sample's result
   float sizes_per_doubling_ = 0x1p21f;
   Keys keys_[kMostTile / kKeys];
 };

@@ -1,7 +1,7 @@
 // The kernels of tiles.h over one instruction set, Isa. A tile is read from memory once, and all else happens in the
 // first-level cache. Records are made and read on the stack, where whole words and vectors may pass their end.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/tile_positions.h"
 #include "kernels/cpu/tile_select.h"
@@ -27,7 +27,7 @@ void read_scaled(float* values, size_t count, const std::byte* record) {
     decode_group<Isa, Grid, Into>(values + i, record + 4 + i * Grid::bits / 8, load<float>(record));
 }
 
-// `count` values, which zeros pad up to the record's entries and 32 more. They become what is lost.
+// Writes `count` values, and replaces them by their error. Zeros must pad them up to the record's entries and 32 more.
 template <class Isa>
 void write_values(const TileRecord& record, float* values, size_t count, std::byte* bits) {
   const size_t padded = (record.entries + kGroup - 1) / kGroup * kGroup;
@@ -103,7 +103,7 @@ void encode(const TileRun& run, const float* in, float* residual, std::byte* rec
   (residual ? encode_largest<Isa, true> : encode_largest<Isa, false>)(run, in, residual, records);
 }
 
-// Record t where kSpare bytes may be read behind it: in place, or near the end in `copy`.
+// Returns record t with kSpare readable bytes after it: in place, or in `copy` near the end of the payload.
 inline const std::byte* readable(const TileRun& run, const std::byte* records, size_t t, RecordBytes& copy) {
   const size_t bytes = run.record.bytes;
   if ((run.tiles - t - 1) * bytes >= kSpare) return records + t * bytes;
@@ -138,8 +138,8 @@ TileFault check(const TileRun& run, const std::byte* records) {
   return {TileFault::none, 0};
 }
 
-// While a tile takes its entries, the lines of the next one's are fetched: they are too far apart for the processor to
-// foresee them.
+// Decodes a run of tiles. While one is written, the next one's cache lines are prefetched, since they are too far apart
+// for the hardware prefetcher.
 template <class Isa, class Sink>
 void decode(const TileRun& run, float* out, const std::byte* records) {
   const TileRecord record = run.record;

@@ -4,11 +4,11 @@
 
 namespace pycoll::kernels {
 
-// Tiles of one length, side by side.
+// A run of consecutive tiles of one length.
 struct TileRun {
   TileRecord record;
   size_t tiles;
-  // An encoder applies the rule to so many elements. A group can have whole tiles and the last one, of the next run.
+  // An encoder applies the rule to `bounded` elements. A group can have whole tiles and the last one, of the next run.
   FeedbackRule rule{};
   size_t bounded = 0;
 };

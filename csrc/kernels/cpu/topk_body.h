@@ -13,7 +13,7 @@ constexpr size_t kWord = 64;     // elements
 constexpr size_t kBlock = 1024;  // elements that stay in L1 from being summed to being found
 static_assert(kBlock + kWord <= Candidates::kSlack);
 
-// in[at], or the sum, which goes to the residual.
+// Returns in[at], or with feedback in[at] + residual[at], which it also stores in the residual.
 template <bool feedback, class F>
 F sum(const Collect& c, size_t at) {
   F v = load<F>(reinterpret_cast<const std::byte*>(c.in + at));
@@ -30,7 +30,7 @@ BitsOf<F> magnitude(F v) {
   return as<BitsOf<F>>(v) & 0x7fffffffu;
 }
 
-// A bit for each of 64 elements: whether it is above the bound. The difference is negative then; it never overflows.
+// Returns a mask of which of 64 elements exceed the bound. The difference is negative for those, and never overflows.
 template <class Isa, bool feedback>
 uint64_t find(const Collect& c, size_t at) {
   using F = Vector<float, Isa::width>;
@@ -42,7 +42,7 @@ uint64_t find(const Collect& c, size_t at) {
   return found;
 }
 
-// Writes down at + the place of each bit. Rarely are there more than three: so many are written in any case.
+// Lists at + the position of each set bit. There are rarely more than three, so three are written without a branch.
 size_t list(uint32_t* to, uint64_t found, size_t at) {
   const auto entries = size_t(__builtin_popcountll(found));
   for (size_t i = 0; i < 3; ++i, found &= found - 1)

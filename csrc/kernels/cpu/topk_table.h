@@ -7,15 +7,16 @@ namespace pycoll::kernels {
 
 // Elements that may be among the largest, in ascending order of their indices.
 struct Candidates {
-  static constexpr size_t kSlack = 2048;  // bodies stop for want of room this late: so much more is allocated
+  static constexpr size_t kSlack = 2048;  // extra entries allocated, since kernels notice a full list late
 
   uint32_t* index;
   float* value;
   size_t entries, room;
 };
 
-// Those of in[begin, end) (of in + residual where there is one) whose magnitude is above `above` join the candidates;
-// the residual becomes in + residual, and 0 for candidates. Stops early when there is no room left; returns where.
+// The arguments of collect(), which adds the elements of in[begin, end), plus any residual, whose magnitude exceeds
+// `above` to the candidates. The residual becomes in + residual, and 0 for candidates. It stops early when there is no
+// room left, and returns where.
 struct Collect {
   const float* in;
   float* residual;

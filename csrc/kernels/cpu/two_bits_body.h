@@ -1,7 +1,7 @@
-// Values of 2 bits of tiles.h over one instruction set, Isa, and the tiles that send every element so. The signs are
-// one string of bits and the classes another, so that a vector's bits go to a word at once.
+// The 2-bit values of tiles.h over one instruction set, Isa, and the tiles that send every element that way. The signs
+// are one string of bits and the classes another, so that a vector's bits go to a word at once.
 //
-// In an anonymous namespace, and nothing from std is called, as reduce_body.h says why.
+// In an anonymous namespace, and nothing from std is called; reduce_body.h explains why.
 #pragma once
 #include "kernels/cpu/bit_string.h"
 #include "kernels/cpu/quantize_body.h"
@@ -29,7 +29,7 @@ struct Sums {
   }
 
  private:
-  // Of the vectors v, v + stride, and so on.
+  // Sums the vectors v, v + stride, and so on.
   template <size_t stride>
   F every(size_t v) const {
     if constexpr (stride == kVectors) {
@@ -40,7 +40,7 @@ struct Sums {
   }
 };
 
-// What 32 codes stand for, a vector at a time.
+// Decodes 2-bit codes to their two magnitudes, a vector at a time.
 template <class Isa>
 class Levels {
  public:
@@ -63,7 +63,7 @@ class Levels {
   const U low_, high_;
 };
 
-// `count` values, which zeros pad to a multiple of 32, and the strings that their codes go to.
+// The sign and class bit strings of `count` values, which zeros pad to a multiple of 32.
 struct TwoBits {
   size_t count;
   std::byte *signs, *highs;
@@ -98,7 +98,7 @@ uint32_t classify(Source x, float threshold, TwoBits to) {
   return levels_of({low.total(), uint32_t(to.count) - above}, {high.total(), above});
 }
 
-// What follows classify(): the source takes what is lost, and values that are not finite lose their codes.
+// Finishes after classify(): stores the error in the source, and clears the codes if a value is not finite.
 template <class Isa, class Source>
 void finish(Source x, float threshold, uint32_t levels, const TwoBits& to) {
   using F = Floats<Isa>;
@@ -132,7 +132,7 @@ void write_two_bits(const Source& x, size_t count, float threshold, uint32_t ent
   writer.append(highs, entries);
 }
 
-// The first `count` values of such a record, and up to 31 that mean nothing.
+// Decodes the first `count` values of such a record, and up to 31 meaningless ones after them.
 template <class Isa, class Sink>
 void read_two_bits(float* out, size_t count, uint32_t entries, const std::byte* record) {
   const Levels<Isa> levels(load<uint32_t>(record));
@@ -155,7 +155,7 @@ float root_mean_square(const Source& x, size_t count) {
   return __builtin_sqrtf(squares.total() / float(count));
 }
 
-// Tiles of whole groups. Each step ends in divisions, so the three work on successive tiles and none waits.
+// Encodes tiles of whole groups. Each of its three steps ends in divisions, so they work on successive tiles.
 template <class Isa, class Source>
 void encode_all(const TileRun& run, const Source& x, Bound<Isa>& bound, std::byte* records) {
   const size_t length = run.record.length, bytes = run.record.bytes;
@@ -182,7 +182,7 @@ void encode_dense(const TileRun& run, const float* in, float* residual, std::byt
     return residual ? encode_all<Isa>(run, Fed{in, residual}, bound, records)
                     : encode_all<Isa>(run, Plain{in}, bound, records);
   bound.reach(length);
-  float values[kMostTile];  // of the last tile
+  float values[kMostTile];  // those of the shorter last tile
   std::byte record[kMostTile / 4 + 16];
   for (size_t i = 0; i < length; ++i) values[i] = residual ? in[i] + residual[i] : in[i];
   memset(values + length, 0, (kGroup - length % kGroup) * 4);
@@ -204,7 +204,7 @@ void decode_dense(const TileRun& run, float* out, const std::byte* records) {
     }
     return;
   }
-  float values[kMostTile] = {};  // of the last tile
+  float values[kMostTile] = {};  // those of the shorter last tile
   std::byte record[kMostTile / 4 + 16] = {};
   memcpy(values, out, length * 4);
   memcpy(record, records, run.record.bytes);

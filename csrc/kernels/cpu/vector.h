@@ -36,7 +36,7 @@ template <IsVector V, class... Index>
 }
 #endif
 
-// Memory of any alignment.
+// These load and store at any alignment.
 template <class V>
 inline V load(const std::byte* from) {
   V v;
@@ -48,7 +48,7 @@ inline void store(std::byte* to, V v) {
   memcpy(to, &v, sizeof(V));
 }
 
-// 0, 1, 2, ...
+// Returns the vector 0, 1, 2, ...
 template <class V>
 inline V iota() {
   V v{};
@@ -70,8 +70,8 @@ inline Pairs<V> divide(Pairs<V> x, int divisor) {
   return {divide(x.v, divisor)};
 }
 
-// The formula of Prod for Complex, to the bit. Written with vectors because gcc 12 makes fused multiply-adds of the
-// scalar form (its fmaddsub pattern), whatever -ffp-contract says.
+// The complex product, with the same bits as Prod. It is written with vectors because gcc 12 makes fused multiply-adds
+// of the scalar form (its fmaddsub pattern), whatever -ffp-contract says.
 struct PairProd {
   template <class V>
   static Pairs<V> combine(Pairs<V> a, Pairs<V> b) {

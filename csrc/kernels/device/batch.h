@@ -34,7 +34,7 @@ class Batch {
   }
 
  private:
-  // Bodies need no default constructor.
+  // Storage for a body, which needs no default constructor.
   union Slot {
     Slot() : unused{} {}
     char unused[sizeof(Body)];

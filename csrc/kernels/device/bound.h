@@ -9,7 +9,7 @@ namespace {
 
 static_assert(kSpan == FeedbackRule::kLeastGroup && kRows == 4 && kPack == 4, "a warp holds a span, in its rows");
 
-// Returns it in all lanes.
+// Returns the excess of a span (feedback_rule.h) in all lanes of its warp.
 template <class C>
 PYCOLL_DEVICE float excess_of_span(C& on, float limit, const Packs<float>& in, const Packs<float>& residual) {
   float columns[kPack];
@@ -25,7 +25,7 @@ PYCOLL_DEVICE float excess_of_span(C& on, float limit, const Packs<float>& in, c
   return sum;
 }
 
-// By what the residual of a group with this excess is multiplied. 0 clears it, also where it is not finite.
+// Returns the factor for the residual of a group with this excess. 0 clears it, even where it is not finite.
 PYCOLL_DEVICE float share_for(const FeedbackRule& rule, float excess) {
   return excess <= 0 ? rule.share : 0;
 }
@@ -37,7 +37,7 @@ struct WarpExcesses {
   float of[kWarps];
 };
 
-// Makes the residual of a tile the one that is to be added. All threads of the block call it.
+// Applies the bound to the residual of a tile. All threads of the block call it.
 template <class C>
 PYCOLL_DEVICE void bound_residual(C& on, const FeedbackRule& rule, uint32_t block, const Packs<float>& in,
                                   Packs<float>& residual) {

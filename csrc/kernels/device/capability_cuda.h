@@ -1,12 +1,12 @@
-// Whether a device can run the kernels that were built. Neither question makes a context.
+// Whether a device can run the kernels that were built. Neither function creates a context.
 #pragma once
 #include <string>
 
 namespace pycoll::kernels::cuda {
 
-// "GPU 0 (Tesla T4) has compute capability 7.5"
+// Describes a device: "GPU 0 (Tesla T4) has compute capability 7.5".
 std::string describe_device(int device);
-// A sentence if the device is too old; else "".
+// Returns an explanation if the device is too old for the kernels, otherwise "".
 std::string why_no_kernels(int device);
 
 }  // namespace pycoll::kernels::cuda

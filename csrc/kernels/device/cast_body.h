@@ -1,4 +1,4 @@
-// Numbers as they are, in f32, or rounded to halves: the contract of halve in quantize.h.
+// Casts to f32, f16 or bf16 on a device, with the contract of halve() in quantize.h.
 #pragma once
 #include <type_traits>
 
@@ -32,7 +32,7 @@ struct Written<ValueFormat::f32> {
 template <ValueFormat format>
 using Numbers = Elements<typename Written<format>::Stored>;
 
-// What these packs of an array add to its checksum.
+// Returns the contribution of these packs to the array's checksum.
 template <class T>
 PYCOLL_DEVICE uint32_t mixed_packs(const Packs<T>& x, uint64_t first, uint64_t count) {
   constexpr uint32_t shared = sizeof(uint32_t) / sizeof(T);  // elements of a word
@@ -49,7 +49,7 @@ PYCOLL_DEVICE uint32_t mixed_packs(const Packs<T>& x, uint64_t first, uint64_t c
   return sum;
 }
 
-// One tile; what is not finite is not fed back. Returns what it adds to the checksum.
+// Narrows one tile, and returns its contribution to the checksum. Errors that are not finite are not fed back.
 template <ValueFormat format, class Source, class C>
 PYCOLL_DEVICE uint32_t narrow_tile(C& on, const Source& from, const Numbers<format>& to, uint64_t tile) {
   const uint64_t first = first_element(on, tile);
@@ -109,7 +109,7 @@ struct Widen {
   }
 };
 
-// body(constant), a std::integral_constant that is `format`: f32, f16 or bf16.
+// Calls body(constant) with `format`, which is f32, f16 or bf16, as a std::integral_constant.
 template <class Body>
 void with_cast(ValueFormat format, Body body) {
   switch (format) {

@@ -1,5 +1,5 @@
-// What decoders check before they write anything: the payload's checksum, that its scales are such as encoders write,
-// and that sparse entries ascend, each in its block.
+// The checks that decoders make before they write anything: that the checksum matches, that scales are valid, and that
+// sparse entries ascend within their blocks.
 #pragma once
 #include "kernels/device/checksum_body.h"
 #include "kernels/device/sparse_body.h"
@@ -7,18 +7,18 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Zero before.
+// The result of a check, which must be zero before the kernel.
 struct Found {
-  uint32_t sum;     // of the checksum
-  uint32_t faults;  // their number, which is below 2^32 as the elements are
+  uint32_t sum;     // the checksum's sum
+  uint32_t faults;  // the number of faults, which is below 2^32 as that of elements is
 };
 
-// Numbers from 0 on, or the one NaN.
+// Whether the bits are a valid scale: a finite number from 0 on, or the canonical NaN.
 PYCOLL_DEVICE bool is_scale(uint32_t bits) {
   return bits < kInfinity || bits == as<uint32_t>(quiet_nan<float>());
 }
 
-// Looks at `bytes` bytes, which begin with so many scales.
+// Checksums a payload of `bytes` bytes, and validates the `scales` scales at its start.
 template <class C>
 PYCOLL_DEVICE void look(C& on, const std::byte* payload, uint64_t bytes, uint64_t scales, Found* found) {
   const uint32_t sum = sum_of_block(on, mixed_share(on, payload, bytes));
@@ -39,7 +39,7 @@ struct CheckPayload {
   }
 };
 
-// A block of threads for each of the payload's.
+// Validates the indices of a sparse payload, with a block of threads for each of its blocks.
 struct CheckPlaces {
   SparsePayload payload;
   Found* found;
@@ -62,7 +62,7 @@ struct CheckPlaces {
   }
 };
 
-// Looks at `bytes` bytes, which begin with so many scales or are those of a sparse payload, if there is one.
+// A payload to check: `bytes` bytes that begin with `scales` scales, or a sparse payload if `sparse` is set.
 struct Checked {
   const std::byte* payload;
   uint64_t bytes, scales;

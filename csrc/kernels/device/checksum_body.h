@@ -15,7 +15,7 @@ PYCOLL_DEVICE uint32_t mixed(uint32_t word, uint64_t position) {
   return x ^ (x >> 16);
 }
 
-// What this thread's share of the words adds; `data` is aligned to one.
+// Returns this thread's contribution to the checksum of `data`, which is aligned to a word.
 template <class C>
 PYCOLL_DEVICE uint32_t mixed_share(C& on, const std::byte* data, uint64_t bytes) {
   struct alignas(16) Words {
@@ -40,7 +40,7 @@ PYCOLL_DEVICE uint32_t mixed_share(C& on, const std::byte* data, uint64_t bytes)
   return sum;
 }
 
-// The sum over the block's threads, in its first one.
+// Returns the sum over the block's threads, in its first thread.
 template <class C>
 PYCOLL_DEVICE uint32_t sum_of_block(C& on, uint32_t value) {
   WarpTotals& totals = on.template shared<WarpTotals>();
@@ -51,9 +51,9 @@ PYCOLL_DEVICE uint32_t sum_of_block(C& on, uint32_t value) {
   return value;
 }
 
-// Called at the end of a kernel by all threads, with what each adds to the checksum of a payload: writes `header` at
-// `to`, in front of it. Before the kernel, these bytes are 0; until the last block has come, a word of 64 bits among
-// them has the number of those that came, and above it their sum. One operation for both, so nothing needs a fence.
+// Writes `header` at `to`, with the payload's checksum. All threads call it at the end of a kernel with their
+// contributions. The header's bytes are 0 before the kernel. Until the last block arrives, one 64-bit word among them
+// holds the count of arrivals and, above it, their sum. One atomic updates both, so no fence is needed.
 template <class C>
 PYCOLL_DEVICE void write_header(C& on, uint32_t* to, const Header& header, uint32_t sum) {
   const uint32_t own = sum_of_block(on, sum);
@@ -72,7 +72,7 @@ PYCOLL_DEVICE void write_header(C& on, uint32_t* to, const Header& header, uint3
 
 // The header of a wire whose payload one kernel writes.
 struct Front {
-  uint32_t* at = nullptr;  // null: there is none
+  uint32_t* at = nullptr;  // null if there is no header
   Header header{};
 
   template <class C>
@@ -87,7 +87,7 @@ struct Known {
   PYCOLL_DEVICE Header operator()() const { return header; }
 };
 
-// Writes the header `says()` at `to`, in front of a payload that is there.
+// Writes the header `says()` at `to`, in front of a payload that is already complete.
 template <class Says>
 struct Seal {
   uint32_t* to;
@@ -101,7 +101,7 @@ struct Seal {
   }
 };
 
-// Seals a wire whose payload has at most `bytes` bytes.
+// Writes the header and checksum of a wire whose payload has at most `bytes` bytes.
 template <class Machine, class Says>
 void seal(Machine& machine, std::byte* wire, uint64_t bytes, const Says& says) {
   machine.zero(wire, sizeof(Header));

@@ -1,4 +1,4 @@
-// The codes of each grid, and what is random in them: the contract of quantize.h.
+// The codes of each grid on a device, and the random numbers of stochastic rounding, as quantize.h specifies them.
 #pragma once
 #include <cmath>
 #include <cstddef>
@@ -14,22 +14,22 @@ namespace {  // as element.h is
 
 inline constexpr uint32_t kInfinity = 0x7f800000;
 
-// Magnitudes are compared as their bits: in the order of numbers, infinity and NaN above all.
+// Returns the bits of |x|, which order like the numbers, with infinity and NaN above all.
 PYCOLL_DEVICE uint32_t size_of(float x) {
   return as<uint32_t>(x) & 0x7fffffffu;
 }
 
-// Each has code(), whose bits above `width` are undefined, and value(), of the c-th of codes that lie side by side.
+// Each grid has code(), whose bits above `width` are undefined, and value(), which decodes the c-th of packed codes.
 
 // Integers of `bits` bits in two's complement.
 template <int bits>
 struct Integers {
   static constexpr uint32_t width = bits;
   static constexpr float top = float((1 << (bits - 1)) - 1);
-  // To nearest even: the last place of 1.5 * 2^23 is 1.
+  // Rounds to nearest even, since the last place of 1.5 * 2^23 is 1.
   PYCOLL_DEVICE static uint32_t code(float t) { return as<uint32_t>(t + 0x1.8p23f); }
-  // The same backwards: with its sign bit turned over, a code counts from the least one on, and is the last places of a
-  // number from 2^23 on.
+  // Decodes a code. With its sign bit flipped it counts from the least value, and forms the low bits of a float from
+  // 2^23 on.
   PYCOLL_DEVICE static float value(uint32_t codes, uint32_t c) {
     constexpr uint32_t base = 0x4b000000 /* 2^23 */, all = (1u << bits) - 1, sign = 1u << (bits - 1);
     const uint32_t counts = codes ^ (~0u / all * sign);
@@ -64,14 +64,14 @@ struct CodesOf<Grid::e5m2> : Fp8<E5M2> {};
 template <>
 struct CodesOf<Grid::bit> : Signs {};
 
-// The values of four codes.
+// Decodes four codes.
 template <class Codes>
 PYCOLL_DEVICE void decode(uint32_t codes, float scale, float (&x)[kPack]) {
   PYCOLL_UNROLL
   for (uint32_t c = 0; c < kPack; ++c) x[c] = Codes::value(codes, c) * scale;
 }
 
-// 24 random bits for each of elements i to i + 3, i a multiple of 4.
+// Generates 24 random bits for each of elements i to i + 3, where i is a multiple of 4.
 PYCOLL_DEVICE void random(const Quantizer& how, uint64_t i, float (&random)[kPack]) {
   const uint64_t at = (how.index + i) / kPack;
   const uint32_t skip = how.index % kPack;

@@ -28,7 +28,7 @@ PYCOLL_DEVICE Counts counts_of(uint64_t status) {
   return {uint32_t(status >> 31) & 0x7fffffffu, uint32_t(status) & 0x7fffffffu};
 }
 
-// Called by one warp: what tiles 0 to tile - 1 have. `status` is 0 before the kernel; tiles are begun in order.
+// Returns the counts of tiles 0 to tile - 1. A warp calls it. `status` is 0 before the kernel; tiles begin in order.
 template <class C>
 PYCOLL_DEVICE Counts look_back(C& on, uint64_t* status, uint32_t tile, Counts own) {
   if (lane(on) == 0) on.store(status + tile, status_of(tile ? Said::own : Said::all, own));
@@ -55,7 +55,7 @@ PYCOLL_DEVICE Counts look_back(C& on, uint64_t* status, uint32_t tile, Counts ow
   return before;
 }
 
-// Which elements are wanted: those above a size, then the first `ties` that are equal to it.
+// A selection rule: the elements above a size are wanted, and then the first `ties` that equal it.
 struct Rule {
   uint32_t above, ties;
 
@@ -76,10 +76,10 @@ struct Marks {
   uint32_t certain[kRows], ties[kRows];
 };
 
-// What the elements before this thread's row r have. Returns what this tile and all before it have.
+// Sets before[r] to the counts of the elements before this thread's row r. Returns the counts up to this tile's end.
 template <class C>
 PYCOLL_DEVICE Counts place_rows(C& on, uint64_t* status, uint32_t tile, const Marks& marks, Counts (&before)[kRows]) {
-  constexpr uint32_t bits = 8;  // of a row's count in a word: at most 128
+  constexpr uint32_t bits = 8;  // bits per row count in a word; a count is at most 128
   RowCounts& rows = on.template shared<RowCounts>();
   uint32_t own[2] = {}, upto[2];
   PYCOLL_UNROLL
@@ -114,7 +114,7 @@ PYCOLL_DEVICE Counts place_rows(C& on, uint64_t* status, uint32_t tile, const Ma
   return all;
 }
 
-// The next tile that no block has begun; `next` is 0 before the kernel.
+// Claims the next tile that no block has begun. `next` is 0 before the kernel.
 template <class C>
 PYCOLL_DEVICE uint32_t next_tile(C& on, uint32_t* next) {
   struct Ticket {

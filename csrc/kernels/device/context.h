@@ -1,7 +1,7 @@
-// What a kernel body may ask of the machine that runs it, and what bodies build from that.
+// The primitives that a kernel body may use, and the block-wide operations built from them.
 //
 // A body is a template over a Context, so that the same text runs on CUDA (cuda_context.h) and on the CPU (in tests).
-// Its words are CUDA's: a grid of blocks, a block of threads, warps of 32 lanes. All lanes of a warp take part in every
+// Its terms are CUDA's: a grid of blocks, a block of threads, warps of 32 lanes. All lanes of a warp take part in every
 // warp operation, all threads of a block in every sync().
 #pragma once
 #include <concepts>
@@ -10,10 +10,10 @@
 
 #ifdef __CUDACC__
 #define PYCOLL_DEVICE __device__ inline
-#define PYCOLL_IN_PLACE __attribute__((always_inline))    // or a kernel's parameter is copied to the stack
-#define PYCOLL_FOR_BOTH _Pragma("nv_exec_check_disable")  // before a template that calls what only one of them has
-#define PYCOLL_UNROLL _Pragma("unroll")                   // so that arrays are registers
-#define PYCOLL_NO_UNROLL _Pragma("unroll 1")              // so that they are few
+#define PYCOLL_IN_PLACE __attribute__((always_inline))    // Otherwise a kernel's parameter is copied to the stack.
+#define PYCOLL_FOR_BOTH _Pragma("nv_exec_check_disable")  // for templates that call host-only or device-only code
+#define PYCOLL_UNROLL _Pragma("unroll")                   // keeps arrays in registers
+#define PYCOLL_NO_UNROLL _Pragma("unroll 1")              // keeps the number of registers low
 #else
 #define PYCOLL_DEVICE inline
 #define PYCOLL_IN_PLACE
@@ -25,17 +25,17 @@
 namespace pycoll::kernels::device {
 
 inline constexpr uint32_t kWarp = 32;
-inline constexpr uint32_t kThreads = 256;  // of every block
+inline constexpr uint32_t kThreads = 256;  // per block
 inline constexpr uint32_t kWarps = kThreads / kWarp;
 
 template <class C>
 concept Context = requires(C& on, uint32_t* word, uint64_t* wide, uint32_t value, bool flag) {
-  { on.block() } -> std::same_as<uint32_t>;  // of blocks()
+  { on.block() } -> std::same_as<uint32_t>;  // below blocks()
   { on.blocks() } -> std::same_as<uint32_t>;
-  { on.thread() } -> std::same_as<uint32_t>;  // of kThreads
-  // Waits for the block; what its threads wrote before is seen by all of them behind it.
+  { on.thread() } -> std::same_as<uint32_t>;  // below kThreads
+  // A block-wide barrier, after which all its threads see each other's earlier writes.
   on.sync();
-  // Of the warp: the value of `lane`; bit i is lane i's flag; maximum; sum modulo 2^32.
+  // Warp operations: the value of another lane; a mask of the lanes' flags; the maximum; the sum modulo 2^32.
   { on.shuffle(value, value) } -> std::same_as<uint32_t>;
   { on.ballot(flag) } -> std::same_as<uint32_t>;
   { on.max(value) } -> std::same_as<uint32_t>;
@@ -44,24 +44,24 @@ concept Context = requires(C& on, uint32_t* word, uint64_t* wide, uint32_t value
   { on.scan(value) } -> std::same_as<uint32_t>;
   // The larger magnitude, or some NaN if either is one.
   { on.larger(float{}, float{}) } -> std::same_as<float>;
-  // Indivisible, in no order with other memory; in shared or global memory. Returns what was there.
+  // A relaxed atomic addition in shared or global memory, which returns the old value.
   { on.add(word, value) } -> std::same_as<uint32_t>;
   { on.add(wide, uint64_t{}) } -> std::same_as<uint64_t>;
-  // One word that blocks pass to each other: indivisible, never from a stale cache.
+  // A relaxed atomic load and store of a word that blocks share, which never use a stale cache.
   { on.load(wide) } -> std::same_as<uint64_t>;
   on.store(wide, uint64_t{});
-  // Adds 1 and returns what was there. What this thread has seen and written is seen by who counts after it.
+  // An atomic increment with acquire-release ordering, which returns the old value.
   { on.count(word) } -> std::same_as<uint32_t>;
-  // Words that devices and hosts pass to each other: who observes one has seen all that was seen by who signalled it.
+  // A release store and an acquire load at system scope, for words that devices and hosts share.
   on.signal(wide, uint64_t{});
   { on.observe(wide) } -> std::same_as<uint64_t>;
-  // The same among the blocks of one device, which needs no system-wide fence.
+  // A release store and an acquire load among the blocks of one device, which need no system-wide fence.
   on.release(wide, uint64_t{});
   { on.acquire(wide) } -> std::same_as<uint64_t>;
-  // Called while waiting for another block: lets it run.
+  // Backs off while waiting for another block, so that it can run.
   on.relax();
-  { on.nanoseconds() } -> std::same_as<uint64_t>;  // of a clock that goes on, from any start
-  // The block's one object of this type; not initialized.
+  { on.nanoseconds() } -> std::same_as<uint64_t>;  // a monotonic clock with an arbitrary origin
+  // The block's one uninitialized object of this type in shared memory.
   { on.template shared<uint32_t[4]>() } -> std::same_as<uint32_t (&)[4]>;
 };
 
@@ -73,7 +73,7 @@ template <class C>
 PYCOLL_DEVICE uint32_t warp(C& on) {
   return on.thread() / kWarp;
 }
-// A bit for every lane below this one.
+// Returns a mask of the lanes below this one.
 template <class C>
 PYCOLL_DEVICE uint32_t lanes_below(C& on) {
   return (1u << lane(on)) - 1;
@@ -107,7 +107,7 @@ struct WarpTotals {
   uint32_t of[kWarps];
 };
 
-// The sum over the threads up to and including this one.
+// Returns the inclusive prefix sum over the block's threads.
 template <class C>
 PYCOLL_DEVICE uint32_t scan_block(C& on, uint32_t value) {
   WarpTotals& totals = on.template shared<WarpTotals>();
@@ -119,13 +119,13 @@ PYCOLL_DEVICE uint32_t scan_block(C& on, uint32_t value) {
   return value;
 }
 
-// True in all threads of the block that comes here last of the grid's; it sees what the others wrote. `arrived` is 0
-// before the kernel.
+// Returns true in all threads of the last block to arrive, which sees what the others wrote. `arrived` is 0 before the
+// kernel.
 template <class C>
 PYCOLL_DEVICE bool last_block(C& on, uint32_t* arrived) {
   uint32_t& ticket = on.template shared<uint32_t>();
   on.sync();
-  if (on.thread() == 0) ticket = on.count(arrived);  // sync() passed to this thread what the whole block wrote
+  if (on.thread() == 0) ticket = on.count(arrived);  // sync() has made the block's writes visible to this thread.
   on.sync();
   return ticket == on.blocks() - 1;
 }

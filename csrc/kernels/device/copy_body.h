@@ -1,4 +1,4 @@
-// Copies between the ranks of a node: what all kernels do together, with nothing computed.
+// A kernel that copies between the ranks of a node, synchronized with the kernels of the other ranks.
 #pragma once
 #include "kernels/device/meeting.h"
 

@@ -16,7 +16,7 @@ namespace {
 
 using namespace device;
 
-// What a thread copies at least, so that few blocks are enough for few bytes.
+// The fewest bytes that a thread copies, so that short copies take few blocks.
 constexpr uint64_t kThreadBytes = 64;
 
 }  // namespace

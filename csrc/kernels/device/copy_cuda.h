@@ -1,4 +1,4 @@
-// Copies between the ranks of a node, by kernels that meet. No CUDA types here.
+// Copies between the ranks of a node, by kernels that synchronize with each other. No CUDA types here.
 #pragma once
 #include <span>
 
@@ -7,7 +7,7 @@
 
 namespace pycoll::kernels::cuda {
 
-// At most DeviceMeeting::kMostRanks copies; none: a barrier.
+// Enqueues at most DeviceMeeting::kMostRanks copies. Without any, it is a barrier.
 void copy_with_peers(const DeviceExchange& exchange, std::span<const DeviceCopy> copies, Stream stream);
 
 }  // namespace pycoll::kernels::cuda

@@ -105,7 +105,7 @@ __global__ void __launch_bounds__(kThreads, kResidentBlocks<Body>) run_body(cons
 template <class Body>
 const bool kRegistered = cuda::register_kernel(reinterpret_cast<const void*>(run_body<Body>));
 
-// Kernels one after the other on a stream.
+// Launches kernel bodies in order on a stream.
 class Machine {
  public:
   explicit Machine(cuda::Stream stream) : stream_(static_cast<cudaStream_t>(stream)) {}

@@ -8,11 +8,13 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// The half of an inbox that is written before barrier `number` and read after it, as in pipeline_body.h.
+// Returns the offset of the half of an inbox that is written before barrier `number` and read after it, as in
+// pipeline_body.h.
 PYCOLL_DEVICE uint64_t inbox_half(uint64_t number) {
   return number % 2 * DevicePipeline::kHalfBytes;
 }
-// Only this device writes the counter, and only once all blocks of a kernel have read it.
+// Returns the number of the last barrier. Only this device writes the counter, and only once all blocks of a kernel
+// have read it.
 PYCOLL_DEVICE uint64_t last_barrier(const Chunks& chunks) {
   return chunks.barriers ? *chunks.barriers : 0;
 }
@@ -38,14 +40,14 @@ struct NarrowTile {
   }
 };
 
-// Consecutive blocks take different chunks, so that all links are busy. Only the last block waits in the barrier, so
-// the grid may be larger than the device.
+// Encodes all chunks. Consecutive blocks take different chunks, so that all links are busy. Only the last block waits
+// in the barrier, so the grid may be larger than the device.
 template <class Encoder>
 struct EncodeChunks {
   Quantizer how;
   FloatSource from;
   Chunks to;
-  uint32_t log_block, tiles;  // tiles: of the longest chunk
+  uint32_t log_block, tiles;  // `tiles` counts those of the longest chunk.
   DeviceExchange exchange;
 
   template <class C>
@@ -63,7 +65,7 @@ struct EncodeChunks {
   }
 };
 
-// Reads payloads of any format, which it chooses once a tile.
+// Reads payloads of any format, which it chooses once per tile.
 struct PayloadReader {
   ValueFormat format;
   uint32_t log_block;
@@ -169,7 +171,7 @@ struct DecodeChunks {
   }
 };
 
-// `terms` has an array as long as `out` for each rank.
+// Sums the ranks' terms in a given order. `terms` has an array as long as `out` for each rank.
 struct SumInOrder {
   SumOrder order;
   float* terms;

@@ -14,13 +14,13 @@ namespace {
 inline constexpr uint32_t kNeighbours = EliasLayout::kBlock / kThreads;
 static_assert(EliasLayout::kBlock == kTile && kPack == 4, "a pack is a group of the bitmap");
 
-// Each element's 2 * magnitude + sign.
+// A block's symbols, each of which is 2 * magnitude + sign.
 union alignas(16) EliasSymbols {
   uint16_t of[kTile];
   uint32_t pairs[kTile / 2];  // The first symbol of a pair is its lower half.
 };
 
-// A record, and zeros behind it.
+// A record in shared memory, followed by zeros.
 struct EliasWords {
   uint32_t of[EliasLayout::kMostWords + 2];
 };
@@ -53,7 +53,7 @@ class BlockReductions {
   PYCOLL_DEVICE static uint32_t total_of(C& on, uint32_t of_warp) {
     return on.sum(of_warp) / (kWarp / kWarps);
   }
-  // Lane w gets the value of the last lane of warp w, and further lanes repeat those.
+  // Returns to lane w the value of the last lane of warp w. Further lanes repeat those.
   template <class C>
   PYCOLL_DEVICE uint32_t of_warps(C& on, uint32_t value) {
     WarpTotals& totals = on.template shared<WarpTotals[2]>()[turn_ ^= 1];

@@ -10,7 +10,7 @@ void encode_elias(const EliasLayout& layout, const DenseWire& to, const float* i
 // Whether check_elias() finds a fault. Waits for the stream.
 bool has_faulty_record(const EliasLayout& layout, const std::byte* payload, Stream stream);
 
-// A faulty payload gives wrong numbers, but no access out of bounds.
+// Decodes a payload. A faulty payload gives wrong numbers, but no access out of bounds.
 void decode_elias(Store store, const EliasLayout& layout, float* out, const std::byte* payload, Stream stream);
 
 }  // namespace pycoll::kernels::cuda

@@ -8,7 +8,8 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Deals the bits of a plane out to the marked elements of a pack. The index has four marks above the next four bits.
+// Tables that deposit the bits of a plane into the marked elements of a pack. The index has four marks above the next
+// four bits.
 struct EliasDeposits {
   alignas(8) uint32_t pairs[256][2];  // Each bit is the lowest of its element's symbol.
   uint8_t marks[256];                 // Each bit is in the place of its element's mark.
@@ -32,7 +33,7 @@ class EliasDecoder {
     deposits.marks[on.thread()] = uint8_t(marks);
   }
 
-  // Returns false in some thread if check_elias() finds a fault.
+  // Decodes the block's record into x. Returns false in some thread if check_elias() would find a fault.
   PYCOLL_DEVICE bool decode(const std::byte* payload, Packs<float>& x) {
     const uint32_t* const record = reinterpret_cast<const uint32_t*>(payload) + uint64_t(on_.block()) * stride_;
     const uint32_t first = record[0];
@@ -63,9 +64,9 @@ class EliasDecoder {
   }
 
  private:
-  using Pairs = uint32_t[kNeighbours / 2];  // of a thread's symbols
+  using Pairs = uint32_t[kNeighbours / 2];  // a thread's symbols, two per word
 
-  // 32 bits of the record from bit `at` on. Those behind its end are 0.
+  // Returns 32 bits of the record from bit `at` on. Those behind its end are 0.
   PYCOLL_DEVICE uint32_t bits_at(uint32_t at) const {
     const uint32_t* const words = on_.template shared<EliasWords>().of + (at / 32 < words_ ? at / 32 : words_);
     return uint32_t((uint64_t(words[1]) << 32 | words[0]) >> at % 32);
@@ -118,7 +119,7 @@ class EliasDecoder {
   BlockReductions all_;
 };
 
-// On a fault, `is_faulty` becomes 1.
+// Checks a payload, and sets `is_faulty` to 1 on a fault.
 struct CheckElias {
   EliasLayout layout;
   const std::byte* payload;
@@ -153,7 +154,7 @@ struct DecodeElias {
   }
 };
 
-// ChunkCodec::sum(), which writes each element once.
+// The kernel of ChunkCodec::sum(), which writes each element once.
 struct SumElias {
   EliasLayout layout;
   Chunks from;

@@ -7,7 +7,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// The bits of the groups of four that have a mark.
+// Returns a bit for each group of four that has a mark.
 PYCOLL_DEVICE uint32_t groups_of(uint32_t marks) {
   return bool(marks & 0xf) | bool(marks & 0xf0) << 1 | bool(marks & 0xf00) << 2 | bool(marks & 0xf000) << 3;
 }
@@ -46,7 +46,7 @@ struct EncodeElias {
       payload[uint64_t(on.block()) * layout.words + w] = record[w];
   }
 
-  // `sizes` gets those of what is encoded, with their signs. `owed` gets what is lost unless it is sent.
+  // Loads the weighted values to encode into `sizes`, and into `owed` what goes to the residual unless it is sent.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void load(C& on, Packs<float>& sizes, Packs<float>& owed) const {
     from.in.load(first_element(on, on.block()), sizes);
@@ -76,7 +76,7 @@ struct EncodeElias {
     float unit, inverse;
     bool is_last;
   };
-  // All threads count the bits of a trial, and the first chooses the next one.
+  // Searches for the unit. All threads count the bits of a trial, and the first chooses the next one.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE Trial find_unit(C& on, BlockReductions& all, const Packs<float>& sizes,
                                                 const uint32_t (&of_groups)[kRows], float largest,
@@ -94,7 +94,7 @@ struct EncodeElias {
     }
   }
 
-  // The length of the code. `of_groups` has the bits of each pack's largest size.
+  // Returns the code's length in bits for a unit. `of_groups` has the bits of each pack's largest size.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE uint32_t bits_with(C& on, BlockReductions& all, const Packs<float>& sizes,
                                                    const uint32_t (&of_groups)[kRows], float inverse_unit,
@@ -163,7 +163,8 @@ struct EncodeElias {
   struct Planes {
     uint32_t lowest = 0, more = 0, marks = 0;
   };
-  // It visits only the marked symbols, from the last one. Each bit enters its plane as a sign, by one instruction.
+  // Returns a thread's bits of a level. It visits only the marked symbols, from the last one. Each bit enters its plane
+  // as a sign, by one instruction.
   PYCOLL_DEVICE static Planes planes_of(const uint16_t* symbols, uint32_t marks, uint32_t level) {
     Planes planes;
     PYCOLL_NO_UNROLL

@@ -1,4 +1,4 @@
-// Entries of a sparse array, put into one and taken out of it, for collectives that add up entries alone.
+// Scatters and gathers the entries of a sparse array, for collectives that sum only entries.
 #pragma once
 #include "kernels/device/random_body.h"
 
@@ -9,7 +9,7 @@ PYCOLL_DEVICE bool is_finite(float x) {
   return (as<uint32_t>(x) & 0x7fffffffu) < kInfinity;
 }
 
-// found = 1 if some number is not finite; 0 before.
+// Sets `found`, which is 0 before, to 1 if some number is not finite.
 struct FindNonFinite {
   const float* x;
   uint64_t count;
@@ -23,7 +23,7 @@ struct FindNonFinite {
   }
 };
 
-// Nothing happens if there is a word `only_if`, and it is 0.
+// Replaces NaNs and infinities by 0, unless `only_if` points to a word that is 0.
 struct DropNonFinite {
   float* x;
   uint64_t count;
@@ -38,7 +38,8 @@ struct DropNonFinite {
   }
 };
 
-// The sample's elements, of `residual` where there is one, and 0 there afterwards; NaN if `poisoned` is not 0.
+// Gathers the sample's elements, from `residual` if there is one, clearing them there. All are NaN if `poisoned` is
+// set.
 struct TakeRandom {
   StratifiedSample sample;
   const float* in;
@@ -68,7 +69,7 @@ struct PutRandom {
   }
 };
 
-// No index comes twice.
+// Scatters entries, whose indices are distinct.
 struct PutEntries {
   Entries from;
   uint64_t entries;

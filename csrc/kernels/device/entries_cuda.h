@@ -1,5 +1,5 @@
-// Entries of sparse arrays on a CUDA device, enqueued on a stream: what codec/entries.h and codec/randomk.h want of
-// arrays. Pointers are memory of the current device.
+// Entries of sparse arrays on a CUDA device, enqueued on a stream: the operations that codec/entries.h and
+// codec/randomk.h need. Pointers are memory of the current device.
 #pragma once
 #include "kernels/device/runtime_cuda.h"
 #include "kernels/topk.h"
@@ -11,15 +11,15 @@ struct Floats {
   size_t count;
 };
 
-// x[index] = value, and 0 elsewhere; x[index] += value. No index comes twice.
+// put_entries() sets x[index] = value and 0 elsewhere; add_entries() adds the values. Indices are distinct.
 void put_entries(Floats x, Entries from, size_t entries, Stream stream);
 void add_entries(Floats x, Entries from, size_t entries, Stream stream);
-// NaN and infinities become 0.
+// Replaces NaNs and infinities by 0.
 void drop_non_finite(Floats x, Stream stream);
 
-// Chosen by seed and step, one of each of values.count strata. Where there is a residual (`in` has been added to it)
-// they are taken from there, and 0 is left. If `in` has a NaN or an infinity anywhere, all values are NaN, and the
-// residual gets rid of its own.
+// A random sample by seed and step, with one element from each of values.count strata. Where there is a residual, to
+// which `in` has been added, they are taken from it and leave 0. If `in` has a NaN or an infinity, all values are NaN,
+// and the residual's own are cleared.
 struct RandomEntries {
   uint64_t seed, step;
   Floats values;

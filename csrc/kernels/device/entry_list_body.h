@@ -19,7 +19,7 @@ struct EntryList {
   PYCOLL_ANYWHERE Entries entries() const { return {index(), value()}; }
 
   PYCOLL_DEVICE uint32_t size() const { return *head() < chunk.entries ? *head() : chunk.entries; }
-  // The number of entries whose index is less than `bound`.
+  // Returns the number of entries whose index is less than `bound`.
   PYCOLL_DEVICE uint32_t below(uint32_t bound) const {
     uint32_t begin = 0, end = size();
     while (begin < end) {
@@ -87,14 +87,14 @@ struct RoundList {
 // Shared memory of SumLists.
 struct ListSums {
   float sum[kTile];
-  uint32_t span[Chunks::kMost][2];  // of each rank's entries in the tile
+  uint32_t span[Chunks::kMost][2];  // the range of each rank's entries in the tile
 };
 
 // The fused sum: a block adds every rank's entries of one tile in shared memory, in rank order.
 struct SumLists {
   Chunks from;
   const float* own;        // the dense term of the rank without a list
-  float* residual;         // of that term, or null
+  float* residual;         // that term's residual, or null
   const uint32_t* bounds;  // If set, the sum is 0 outside [bounds[0], bounds[1]).
   Floats out;
   int divisor;

@@ -1,4 +1,4 @@
-// An array of f32, f16 or bf16 that a kernel reads and writes as f32. The type is chosen at run time, once a tile, so
+// An array of f32, f16 or bf16 that a kernel reads and writes as f32. The type is chosen at run time, once per tile, so
 // that it does not multiply the kernels.
 #pragma once
 #include "core/buffer.h"
@@ -60,7 +60,7 @@ struct FloatSource {
     return {in.slice(begin, length), residual ? residual + begin : nullptr, weight, rule};
   }
 
-  // For a codec with blocks of so many elements. All threads of the block call it.
+  // Loads input plus bounded residual, for a codec with blocks of `block` elements. All threads of the block call it.
   template <class C>
   PYCOLL_DEVICE void load_for(C& on, uint32_t block, uint64_t first, Packs<float>& x) const {
     in.load(first, x);
@@ -79,7 +79,7 @@ struct FloatSource {
     Floats{residual, in.count}.update(first, x);
   }
 
-  // What load_column() is to take of the residual, in a group of spans that one warp has to itself.
+  // Returns the residual's factor for load_column(), in a group of spans that one warp has to itself.
   template <class C>
   PYCOLL_DEVICE float share_of(C& on, uint64_t begin, uint32_t spans) const {
     if (!residual || !(rule.bound > 0)) return 1;

@@ -1,5 +1,5 @@
-// f16 to f32 and back: by the device's conversions, and by element.h's arithmetic where there is no device. Both round
-// to nearest even and keep denormals.
+// Converts between f16 and f32: by the device's conversions, and by element.h's arithmetic where there is no device.
+// Both round to nearest even and keep denormals.
 #pragma once
 #include "kernels/device/context.h"
 #include "kernels/element.h"

@@ -1,17 +1,17 @@
-// The k-th largest of many magnitudes, digit by digit: how many have which, and which one the k-th has.
+// Radix selection of the k-th largest magnitude: a histogram of one digit, and the bin that holds the k-th.
 #pragma once
 #include "kernels/device/context.h"
 #include "kernels/element.h"
 
 namespace pycoll::kernels::device {
 
-inline constexpr uint32_t kBins = 2048;  // of a digit of at most 11 bits
+inline constexpr uint32_t kBins = 2048;  // for a digit of at most 11 bits
 
 PYCOLL_DEVICE uint32_t topk_size(float x) {
   return as<uint32_t>(x) & 0x7fffffffu;
 }
 
-// Bits `shift` and up, `width` of them, of sizes whose bits above are `prefix`.
+// A radix digit: `width` bits from bit `shift` up, of the sizes whose higher bits are `prefix`.
 struct Digit {
   uint32_t prefix, shift, width;
 
@@ -46,7 +46,7 @@ struct Picked {
   uint32_t digit, above;
 };
 
-// By one block: the digit of the `wanted`-th largest value, and how many have a larger one.
+// Returns the digit of the `wanted`-th largest value, and how many have a larger one. One block calls it.
 template <class C>
 PYCOLL_DEVICE Picked pick(C& on, uint32_t* bins, uint32_t wanted) {
   constexpr uint32_t each = kBins / kThreads;

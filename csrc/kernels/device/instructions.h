@@ -1,4 +1,4 @@
-// Instructions that nvcc does not choose by itself, and the same for the CPU.
+// Instructions that nvcc does not choose by itself, with CPU equivalents.
 #pragma once
 #include <cstdint>
 #include <cstring>
@@ -9,7 +9,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Four neighbouring elements of 2 or 4 bytes, at an address that is a multiple of what they take.
+// Loads four neighbouring elements of 2 or 4 bytes, from an address aligned to their total size.
 template <class T>
 PYCOLL_DEVICE void load_pack(T (&x)[4], const T* from) {
   struct alignas(4 * sizeof(T)) Pack {
@@ -21,7 +21,7 @@ PYCOLL_DEVICE void load_pack(T (&x)[4], const T* from) {
 }
 
 #ifdef __CUDACC__
-// As a structure, nvcc stores it in pieces wherever that lets two branches share a store.
+// Stores four elements in one instruction. nvcc would split a structure wherever that lets two branches share a store.
 template <class T>
 PYCOLL_DEVICE void store_pack(T* to, const T (&x)[4]) {
   const size_t at = __cvta_generic_to_global(to);
@@ -35,27 +35,27 @@ PYCOLL_DEVICE void store_pack(T* to, const T (&x)[4]) {
   }
 }
 
-// How many bits are set.
+// Returns the number of set bits.
 PYCOLL_DEVICE uint32_t bits_of(uint32_t word) {
   return uint32_t(__popc(word));
 }
 
-// The place of the highest bit that is set. There must be one.
+// Returns the position of the highest set bit. There must be one.
 PYCOLL_DEVICE uint32_t highest_bit(uint32_t word) {
   return uint32_t(31 - __clz(int(word)));
 }
 
-// `word` shifted left by one, with the highest bit of `from` as its lowest.
+// Returns `word` shifted left by one, with the highest bit of `from` as its lowest.
 PYCOLL_DEVICE uint32_t shifted_in(uint32_t word, uint32_t from) {
   return __funnelshift_l(from, word, 1);
 }
 
-// Has the device bring what lies here into its cache.
+// Prefetches the address into the device's L2 cache.
 PYCOLL_DEVICE void prefetch(const void* at) {
   asm volatile("prefetch.global.L2 [%0];" ::"l"(__cvta_generic_to_global(at)));
 }
 
-// `word` with the byte `c` of `bytes` as its lowest.
+// Returns `word` with the byte `c` of `bytes` as its lowest.
 PYCOLL_DEVICE uint32_t with_byte(uint32_t word, uint32_t bytes, uint32_t c) {
   return __byte_perm(bytes, word, 0x7650 + c);
 }

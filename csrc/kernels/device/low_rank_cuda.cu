@@ -68,7 +68,7 @@ struct OneBlock {
   }
 };
 
-// A block has one task.
+// The kernel of one step for several matrices, with one task per block.
 template <Step step>
 struct Launch {
   // Indexed parameters take registers. Left to itself, ptxas spills some to fit one more block.
@@ -76,7 +76,7 @@ struct Launch {
 
   Bucket bucket;
   Matrix matrices[kMatricesOfLaunch];
-  uint32_t ends[kMatricesOfLaunch];  // The tasks of each matrix and of those before it are so many.
+  uint32_t ends[kMatricesOfLaunch];  // the cumulative number of tasks up to each matrix
 
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {

@@ -1,28 +1,29 @@
-// How kernels of different ranks meet, each of as many blocks as it likes: what a kernel does first and last when it
-// works together with others (core/device_meeting.h).
+// Barriers ("meetings") among the kernels of different ranks, each with any number of blocks. A kernel that works with
+// others enters one first and leaves it last (core/device_meeting.h).
 //
-// No rank needs more room on a device than one block to be waited for by the others: a kernel's blocks that wait are so
-// few that those of all ranks fit, even if all ranks share one device (DeviceMeeting::blocks).
+// A rank needs only one resident block to signal the others. A kernel's waiting blocks are so few that those of all
+// ranks fit, even if all ranks share one device (DeviceMeeting::blocks).
 //
-// docs/kernels.md says what each of these accesses orders, and tests/cpp/test_meeting.cc runs them on threads.
+// docs/internals/kernels.md says what each of these accesses orders, and tests/cpp/test_meeting.cc runs them on
+// threads.
 #pragma once
 #include "core/device_meeting.h"
 #include "kernels/device/context.h"
 
 namespace pycoll::kernels::device {
 
-// Ranks are told that this one has come, by one block of it. What its threads did before their last sync() is seen by
-// who has observed that.
+// Signals this rank's arrival to its peers; one block calls it. A peer that observes the signal sees what the block's
+// threads wrote before their last sync().
 template <class C>
 PYCOLL_DEVICE void arrive(C& on, const DeviceMeeting& at, uint64_t arrival) {
   const uint32_t peer = on.thread();
   if (peer < at.ranks && peer != at.rank) on.signal(&at.cells[peer][at.rank], arrival);
 }
 
-// Until a cell has come to `arrival`; false if this rank gives up before.
+// Waits until a cell has reached `arrival`. Returns false if this rank gives up first.
 template <class C>
 PYCOLL_DEVICE bool await_cell(C& on, const DeviceMeeting& at, const uint64_t* cell, uint64_t arrival) {
-  constexpr uint32_t kLooks = 64;  // at a cell, for each one at the clock and over the bus
+  constexpr uint32_t kLooks = 64;  // polls of the cell per check of the clock and the abort flag
   uint64_t began = 0;
   for (uint32_t looks = 1; on.observe(cell) < arrival; ++looks) {
     if (looks % kLooks == 0) {
@@ -39,8 +40,8 @@ PYCOLL_DEVICE bool await_cell(C& on, const DeviceMeeting& at, const uint64_t* ce
   return true;
 }
 
-// Until all have come as often as this rank, or it gives up. Each peer is awaited by one thread; sync() passes on to
-// the block what they have seen.
+// Waits until all peers have reached `arrival`, or this rank gives up. Each peer is awaited by one thread, and sync()
+// passes what they have seen on to the block.
 template <class C>
 PYCOLL_DEVICE void await(C& on, const DeviceMeeting& at, uint64_t arrival) {
   const uint32_t peer = on.thread();
@@ -48,24 +49,25 @@ PYCOLL_DEVICE void await(C& on, const DeviceMeeting& at, uint64_t arrival) {
   on.sync();
 }
 
-// Shared memory of a kernel that meets others many times.
+// Shared memory of a kernel with many barriers, which counts the waits that were given up.
 struct Absences {
   uint32_t count;
 };
 
-// For such a kernel, before its first barrier(): the number of the last meeting.
+// Prepares such a kernel for its first barrier(), and returns the number of the last meeting.
 template <class C>
 PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
   if (on.thread() == 0) on.template shared<Absences>().count = 0;
   return on.observe(&at.cells[at.rank][at.rank]);
 }
 
-// A barrier of all blocks of all ranks. False in the whole block if this rank has given up: the kernel is to end then.
+// A barrier of all blocks of all ranks. Returns false in the whole block if this rank has given up, and the kernel must
+// then end.
 template <class C>
 PYCOLL_DEVICE bool barrier(C& on, const DeviceMeeting& at, uint64_t arrival) {
   const uint32_t peer = on.thread();
   if (last_block(on, &at.tickets[0])) {
-    if (peer == at.rank) at.tickets[0] = 0;  // No block draws again before it has seen this thread's signal.
+    if (peer == at.rank) at.tickets[0] = 0;  // No block takes a ticket again before this thread's signal.
     if (peer < at.ranks) on.signal(&at.cells[peer][at.rank], arrival);
   }
   uint32_t& absences = on.template shared<Absences>().count;
@@ -74,7 +76,7 @@ PYCOLL_DEVICE bool barrier(C& on, const DeviceMeeting& at, uint64_t arrival) {
   return absences == 0;
 }
 
-// `count` words, by the whole grid.
+// Copies `count` words with the whole grid.
 template <class Word, class C>
 PYCOLL_DEVICE void copy_words(C& on, std::byte* dst, const std::byte* src, uint64_t count) {
   constexpr uint32_t kRows = 4;  // loads under way at once
@@ -96,7 +98,7 @@ struct alignas(16) Quad {
   uint32_t word[4];
 };
 
-// dst = src, by the whole grid, in the widest words that begin at the same places in both.
+// Copies src to dst with the whole grid, in the widest words to which both can be aligned.
 template <class C>
 PYCOLL_DEVICE void copy_bytes(C& on, std::byte* dst, const std::byte* src, uint64_t bytes) {
   const auto to = reinterpret_cast<uint64_t>(dst), apart = to ^ reinterpret_cast<uint64_t>(src);
@@ -112,19 +114,19 @@ PYCOLL_DEVICE void copy_bytes(C& on, std::byte* dst, const std::byte* src, uint6
   copy_words<uint8_t>(on, dst + end, src + end, bytes - end);
 }
 
-// Where a kernel is between enter() and leave().
+// A kernel's state between enter() and leave().
 struct Visit {
   uint64_t arrival = 0;  // the number of the meeting
-  uint64_t shift = 0;    // of the half of all stages whose turn it is
+  uint64_t shift = 0;    // the offset of the stages' current half
 };
 
-// Shows the input, if it is to be shown, and waits until all have done that.
+// Copies the input to this rank's stage, if that is asked for, and waits until all ranks have arrived.
 template <class C>
 PYCOLL_DEVICE Visit enter(C& on, const DeviceExchange& exchange) {
   const DeviceMeeting& at = exchange.meeting;
   if (at.ranks == 0) return {};
   const uint64_t arrival = on.observe(&at.cells[at.rank][at.rank]) + 1, shift = arrival % 2 * exchange.half;
-  // What was given to the stream before this kernel is done; what the kernel itself shows is, when its last block is.
+  // Earlier work on the stream is complete. The kernel's own copy is complete once its last block is.
   bool complete = on.block() == 0;
   if (exchange.shown_bytes) {
     copy_bytes(on, exchange.stage + shift, exchange.shown, exchange.shown_bytes);
@@ -135,7 +137,7 @@ PYCOLL_DEVICE Visit enter(C& on, const DeviceExchange& exchange) {
   return {arrival, shift};
 }
 
-// The last block closes the meeting, and the others are gone: all of them have read what it now changes.
+// Ends the meeting in the last block, after all others have read the state that it changes.
 template <class C>
 PYCOLL_DEVICE void leave(C& on, const DeviceExchange& exchange, Visit visit) {
   const DeviceMeeting& at = exchange.meeting;

@@ -13,25 +13,25 @@
 namespace pycoll::kernels::device {
 
 inline constexpr uint32_t kPack = 4;
-inline constexpr uint32_t kRows = 4;               // packs that a thread holds
-inline constexpr uint32_t kRow = kWarp * kPack;    // elements of a warp, side by side
-inline constexpr uint32_t kSpan = kRows * kRow;    // elements of a warp
-inline constexpr uint32_t kTile = kWarps * kSpan;  // elements of a block: 4096
+inline constexpr uint32_t kRows = 4;               // packs per thread
+inline constexpr uint32_t kRow = kWarp * kPack;    // elements in a warp's row
+inline constexpr uint32_t kSpan = kRows * kRow;    // elements per warp
+inline constexpr uint32_t kTile = kWarps * kSpan;  // elements per block: 4096
 
-// What a thread holds of a tile.
+// A thread's elements of a tile.
 template <class T>
 using Packs = T[kRows][kPack];
 
-// Where this thread's first pack is; row r is kRow elements further each.
+// Returns the index of this thread's first element. Each further row is kRow elements on.
 template <class C>
 PYCOLL_DEVICE uint64_t first_element(C& on, uint64_t tile) {
   return tile * kTile + warp(on) * kSpan + lane(on) * kPack;
 }
 
-// From a thread's first element to behind its last one.
+// The distance from a thread's first element to just after its last.
 inline constexpr uint32_t kReach = (kRows - 1) * kRow + kPack;
 
-// How many of `count` elements there are from `first` on, up to kReach.
+// Returns how many of `count` elements there are from `first` on, up to kReach.
 PYCOLL_DEVICE uint32_t within_reach(uint64_t first, uint64_t count) {
   return first + kReach <= count ? kReach : first < count ? uint32_t(count - first) : 0;
 }
@@ -54,7 +54,7 @@ struct Elements {
   T* data = nullptr;
   uint64_t count = 0;
 
-  // Elements behind the end are 0.
+  // Loads a thread's packs. Elements beyond the end are 0.
   PYCOLL_DEVICE void load(uint64_t first, Packs<T>& x) const {
     const uint32_t left = within_reach(first, count);
     if (left == kReach && aligned()) {
@@ -68,7 +68,7 @@ struct Elements {
       }
     }
   }
-  // By a block that will load this tile: has the device fetch it.
+  // Prefetches a tile that this block will load.
   template <class C>
   PYCOLL_DEVICE void expect(C& on, uint64_t tile) const {
     constexpr uint32_t line = 128 / sizeof(T);
@@ -88,7 +88,7 @@ struct Elements {
       }
     }
   }
-  // As store(), but zeros are not written over zeros. For a residual that was just loaded, and so is in the cache.
+  // Stores packs, but does not write zeros over zeros. It suits a residual that was just loaded and is in the cache.
   PYCOLL_DEVICE void update(uint64_t first, const Packs<T>& x) const {
     if (are_zero(x)) {
       Packs<T> before;

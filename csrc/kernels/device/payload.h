@@ -13,17 +13,17 @@ struct Payload {
 
   PYCOLL_DEVICE uint64_t scales() const { return (count + (1u << log_block) - 1) >> log_block; }
   PYCOLL_DEVICE float* scale(uint64_t i) const { return reinterpret_cast<float*>(data) + (i >> log_block); }
-  PYCOLL_DEVICE uint64_t codes_word() const { return (scales() + 3) / 4 * 4; }  // where they begin, in words
+  PYCOLL_DEVICE uint64_t codes_word() const { return (scales() + 3) / 4 * 4; }  // the offset of the codes, in words
   PYCOLL_DEVICE std::byte* codes() const { return data + codes_word() * 4; }
 };
 
-// What a payload has for a thread's packs: the codes of each, side by side from the lowest bit, and their scale.
+// The codes of a thread's packs, each packed from the lowest bit, and their scales.
 struct ScaledCodes {
   uint32_t codes[kRows];
   float scale[kRows];
 };
 
-// What lies behind the end is undefined.
+// Loads the codes and scales of a thread's packs. Those beyond the end are undefined.
 template <uint32_t width>
 PYCOLL_DEVICE ScaledCodes load_codes(const Payload& payload, uint64_t first) {
   const std::byte* const codes = payload.codes() + first * width / 8;
@@ -55,7 +55,7 @@ PYCOLL_DEVICE ScaledCodes load_codes(const Payload& payload, uint64_t first) {
   return all;
 }
 
-// The value of element i.
+// Returns the value of element i.
 template <Grid grid>
 PYCOLL_DEVICE float decode_one(const Payload& payload, uint64_t i) {
   using Codes = CodesOf<grid>;
@@ -76,9 +76,9 @@ PYCOLL_DEVICE void store_bits(std::byte* at, uint32_t word, uint64_t bits) {
   }
 }
 
-// --- Written. Each of these returns what its part adds to the checksum of the payload.
+// --- Writing. Each of these returns its contribution to the payload's checksum.
 
-// The padding between scales and codes, which no block's elements reach.
+// Zeroes the padding between scales and codes.
 template <class C>
 PYCOLL_DEVICE uint32_t store_padding(C& on, const Payload& to) {
   const uint64_t at = to.scales() + on.thread();
@@ -87,14 +87,14 @@ PYCOLL_DEVICE uint32_t store_padding(C& on, const Payload& to) {
   return mixed(0, at);
 }
 
-// The scale of the block that element i begins, where it begins one.
+// Stores a block's scale, if element i is the block's first.
 PYCOLL_DEVICE uint32_t store_scale(const Payload& to, uint64_t i, float scale) {
   if ((i & ((1u << to.log_block) - 1)) != 0 || i >= to.count) return 0;
   *to.scale(i) = scale;
   return mixed(as<uint32_t>(scale), i >> to.log_block);
 }
 
-// The codes of this thread's packs, 0 behind the end.
+// Stores the codes of this thread's packs, which are 0 beyond the end.
 template <uint32_t width, class C>
 PYCOLL_DEVICE uint32_t store_codes(C& on, const Payload& to, uint64_t first, const uint32_t (&codes)[kRows]) {
   constexpr uint32_t bits = kPack * width, row = kRow * width / 8;
@@ -115,7 +115,7 @@ PYCOLL_DEVICE uint32_t store_codes(C& on, const Payload& to, uint64_t first, con
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
     uint32_t word = codes[r];
-    if (width == 4) word |= on.shuffle(word, lane(on) ^ 1) << 16;  // two lanes have a word, and the even one counts it
+    if (width == 4) word |= on.shuffle(word, lane(on) ^ 1) << 16;  // Two lanes share a word, which the even one counts.
     const bool counts = r * kRow < left && (width == 8 || lane(on) % 2 == 0);
     sum += mixed(word, position + r * kRow * width / 32) & (counts ? ~0u : 0);
   }

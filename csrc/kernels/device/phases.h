@@ -11,7 +11,7 @@
 
 namespace pycoll::kernels::device {
 
-// Zero before the kernel.
+// The progress of a kernel's phases, which must be zero before the kernel.
 struct PhaseCounters {
   uint64_t complete;     // parts of the phases that are complete
   uint32_t drawn, done;  // parts
@@ -29,22 +29,22 @@ class Part : public C {
   uint32_t part_, parts_;
 };
 
-// All threads of the grid make the same calls, with the same numbers of parts. A block passes the phases of which it
-// has no part without waiting, so these numbers must not depend on what the kernel writes.
+// Runs phases in order. All threads of the grid make the same calls, with the same numbers of parts. A block passes the
+// phases of which it has no part without waiting, so these numbers must not depend on what the kernel writes.
 template <class C>
 class Phases {
  public:
   PYCOLL_DEVICE Phases(C& on, PhaseCounters* counters)
       : on_(on), counters_(counters), ticket_(next_tile(on, &counters->drawn)) {}
 
-  // Parts for so many elements: a few for each thread, or one part for each block.
+  // Returns the number of parts for so many elements: one element per thread, but at most one part per block.
   PYCOLL_DEVICE uint32_t parts_for(uint64_t elements) const {
     const uint64_t wanted = (elements + kThreads - 1) / kThreads;
     return wanted < on_.blocks() ? uint32_t(wanted) : on_.blocks();
   }
 
-  // The next phase: body(part) for each of its parts, which sees all that earlier phases wrote. A part may wait for
-  // parts of lower numbers.
+  // Runs the next phase: body(part) for each of its parts, which sees all that earlier phases wrote. A part may wait
+  // for parts of lower numbers.
   template <class Body>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void run(uint32_t parts, const Body& body) {
     const uint32_t end = begin_ + parts;
@@ -52,7 +52,7 @@ class Phases {
     for (; ticket_ < end; ticket_ = next_tile(on_, &counters_->drawn)) {
       Part<C> part(on_, ticket_ - begin_, parts);
       body(part);
-      on_.sync();  // passes to the first thread what the whole block wrote
+      on_.sync();  // This makes the block's writes visible to the first thread.
       if (on_.thread() == 0 && on_.count(&counters_->done) == end - 1) on_.release(&counters_->complete, end);
     }
     begin_ = end;
@@ -72,7 +72,7 @@ class Phases {
   C& on_;
   PhaseCounters* const counters_;
   uint32_t begin_ = 0;  // the first ticket of the next phase
-  uint32_t ticket_;     // this block's, which is not below begin_
+  uint32_t ticket_;     // this block's ticket, which is not below begin_
 };
 
 }  // namespace pycoll::kernels::device

@@ -9,7 +9,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// One kernel serves all types and operators: it chooses once a segment, and is loaded once.
+// The pipeline's kernel. It serves all types and operators, which it dispatches per segment, so it is loaded only once.
 struct Pipeline {
   DevicePipeline plan;
 
@@ -31,18 +31,18 @@ struct Pipeline {
   }
 
  private:
-  // Of a segment of a piece.
+  // Returns the length of a segment of a piece of `bytes` bytes.
   PYCOLL_DEVICE uint64_t length_of(uint64_t bytes, uint32_t segment) const {
     const uint64_t begin = segment * plan.slot;
     return begin >= bytes ? 0 : bytes - begin < plan.slot ? bytes - begin : plan.slot;
   }
 
-  // Where `peer` reads what this rank writes.
+  // Returns the inbox in which `peer` reads what this rank writes.
   PYCOLL_DEVICE std::byte* inbox_of(uint32_t peer) const {
     return peer == plan.meeting.rank ? plan.own : plan.inboxes[peer];
   }
 
-  // Each rank begins with another peer, so that no link has all the traffic at once.
+  // Returns a step's copy to the peer `hop` ranks on. Ranks begin with different peers, so no link has all traffic.
   PYCOLL_DEVICE DeviceCopy sending(uint32_t step, uint32_t hop, uint64_t half) const {
     const uint32_t rank = plan.meeting.rank, peer = (rank + hop) % plan.meeting.ranks;
     const DeviceRouting::Piece& piece = plan.routing.sent[peer];
@@ -62,7 +62,7 @@ struct Pipeline {
     return {bytes ? piece.data + (step - lag) * plan.slot : nullptr, inbox + place, bytes};
   }
 
-  // In whole tiles, for which a slot has room: nobody takes what lies behind the segment's end.
+  // Reduces a segment in whole tiles, for which a slot has room. Nobody reads what lies beyond the segment's end.
   template <class C>
   PYCOLL_IN_PLACE PYCOLL_DEVICE void reduce(C& on, uint64_t bytes, uint64_t read, uint64_t written) const {
     const DeviceRouting& routing = plan.routing;

@@ -1,7 +1,7 @@
 // Block quantization on a device: the contract of quantize.h.
 //
 // Every element is read once, and stays in registers until its block's scale is known. A warp holds kSpan neighbouring
-// elements: longer blocks are of several warps.
+// elements: longer blocks span several warps.
 #pragma once
 #include <type_traits>
 
@@ -13,7 +13,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// The largest magnitude of a pack.
+// Returns the largest magnitude of a pack.
 template <class C>
 PYCOLL_DEVICE uint32_t size_of(C& on, const float (&x)[kPack]) {
   return as<uint32_t>(on.larger(on.larger(x[0], x[1]), on.larger(x[2], x[3])));
@@ -24,18 +24,18 @@ struct WarpSizes {
   uint32_t of[kWarps];
 };
 
-// size[r]: the largest of this thread's pack in row r; becomes the largest of that pack's block.
+// Replaces size[r], the largest magnitude of this thread's pack in row r, by the largest of that pack's block.
 template <class C>
 PYCOLL_DEVICE void block_sizes(C& on, uint32_t log_block, uint32_t (&size)[kRows]) {
   const auto larger_of = [](uint32_t a, uint32_t b) { return a > b ? a : b; };
-  if (log_block < 7) {  // several blocks a row
+  if (log_block < 7) {  // A row has several blocks.
     for (uint32_t distance = 1; distance * kPack < 1u << log_block; distance *= 2) {
       PYCOLL_UNROLL
       for (uint32_t r = 0; r < kRows; ++r) size[r] = larger_of(size[r], on.shuffle(size[r], lane(on) ^ distance));
     }
     return;
   }
-  if (log_block >= 8) {  // several rows a block
+  if (log_block >= 8) {  // A block has several rows.
     const uint32_t upper = larger_of(size[0], size[1]), lower = larger_of(size[2], size[3]);
     size[0] = size[1] = log_block == 8 ? upper : larger_of(upper, lower);
     size[2] = size[3] = log_block == 8 ? lower : size[0];
@@ -43,13 +43,13 @@ PYCOLL_DEVICE void block_sizes(C& on, uint32_t log_block, uint32_t (&size)[kRows
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) size[r] = on.max(size[r]);
   if (log_block <= 9) return;
-  WarpSizes& sizes = on.template shared<WarpSizes>();  // several warps a block
+  WarpSizes& sizes = on.template shared<WarpSizes>();  // A block has several warps.
   if (lane(on) == 0) sizes.of[warp(on)] = size[0];
   on.sync();
   PYCOLL_UNROLL
   for (uint32_t w = 0; w < kWarps; ++w)
     if ((w ^ warp(on)) < 1u << (log_block - 9)) size[0] = larger_of(size[0], sizes.of[w]);
-  on.sync();  // the next tile's come there
+  on.sync();  // The next tile overwrites them.
   PYCOLL_UNROLL
   for (uint32_t r = 1; r < kRows; ++r) size[r] = size[0];
 }
@@ -65,7 +65,7 @@ PYCOLL_DEVICE float scale_of(uint32_t absmax) {
 
 enum class Rounding { nearest, stochastic };
 
-// The codes of x * inverse, side by side.
+// Returns the packed codes of x * inverse.
 template <class Codes, Rounding rounding>
 PYCOLL_DEVICE uint32_t encode(const Quantizer& how, uint64_t i, const float (&x)[kPack], float inverse) {
   float t[kPack], dither[kPack];
@@ -85,7 +85,7 @@ PYCOLL_DEVICE uint32_t encode(const Quantizer& how, uint64_t i, const float (&x)
   return codes;
 }
 
-// One tile of int8, int4, e4m3, e5m2.
+// Quantizes one tile to int8, int4, e4m3 or e5m2, and returns its contribution to the checksum.
 template <Grid grid, Rounding rounding, class Source, class C>
 PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& from, const Payload& to,
                                      uint64_t tile) {
@@ -105,7 +105,7 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
            store_codes<Codes::width>(on, to, first, zeros);
   }
 
-  // Divisions are dear, and the least block is as long as 8 packs: of 4 lanes, lane r divides for row r.
+  // Divisions are expensive, and the shortest block has 8 packs. So in every 4 lanes, lane r divides for row r.
   static_assert(kLeastBlock % (kRows * kPack) == 0);
   const uint32_t row = lane(on) % kRows, lanes = lane(on) - row;
   const float scale = scale_of<Codes>(row == 0 ? size[0] : row == 1 ? size[1] : row == 2 ? size[2] : size[3]);
@@ -131,7 +131,7 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
   return sum;
 }
 
-// --- Back.
+// --- Decoding.
 
 template <Grid grid, class Sink, class C>
 PYCOLL_DEVICE void dequantize_tile(C& on, const Payload& from, const Floats& out) {
@@ -149,7 +149,7 @@ PYCOLL_DEVICE void dequantize_tile(C& on, const Payload& from, const Floats& out
   sink.take(out, first, x);
 }
 
-// --- As kernels of blocks().
+// --- The kernels, each launched with blocks() blocks.
 
 // Writes a payload and, if there is a wire that it belongs to, the header in front of it.
 template <Grid grid, Rounding rounding, class Source>
@@ -190,7 +190,7 @@ struct Dequantize {
   }
 };
 
-// body(constant), a std::integral_constant that is `grid`.
+// Calls body(constant) with `grid` as a std::integral_constant.
 template <class Body>
 void with_grid(Grid grid, Body body) {
   switch (grid) {
@@ -202,7 +202,7 @@ void with_grid(Grid grid, Body body) {
   }
 }
 
-// body(grid, rounding), both such constants.
+// Calls body(grid, rounding) with both as std::integral_constant.
 template <class Body>
 void with_rounding(const Quantizer& how, Body body) {
   with_grid(how.grid, [&](auto grid) {

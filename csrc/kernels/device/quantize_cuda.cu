@@ -39,7 +39,7 @@ void run(const Body& body, Stream stream) {
   Machine(stream).run(body.blocks(), body);
 }
 
-// The wire's header, made ready for the kernel that writes it.
+// Zeroes the wire's header for the kernel that writes it.
 device::Front front_of(const DenseWire& to, Stream stream) {
   want_aligned(to.wire, sizeof(uint32_t));
   Machine(stream).zero(to.wire, sizeof(Header));

@@ -19,16 +19,16 @@ inline constexpr size_t kMostPeers = 64;
 
 using kernels::Store;
 
-// A wire that is written, header included: `header` has all but the checksum.
+// The destination of an encoder, header included. `header` is complete except for the checksum.
 struct DenseWire {
   std::byte* wire;
   Header header;
   size_t count;
 };
 
-// Of in, or of in + residual where there is one, which becomes what is lost.
+// Quantizes in, or in + residual where there is one. The residual becomes the quantization error.
 void quantize(const Quantizer& how, const DenseWire& to, const float* in, float* residual, Stream stream);
-// The same without blocks, in f32, f16 or bf16.
+// Casts to f32, f16 or bf16, with the same error feedback as quantize().
 void narrow(ValueFormat format, const DenseWire& to, const float* in, float* residual, Stream stream);
 
 // A payload of blocks of a grid.

@@ -1,4 +1,4 @@
-// Random entries on a device: codec/randomk.h's, one of each stratum.
+// Random-k sampling on a device: one element of each stratum, as in codec/randomk.h.
 #pragma once
 #include "kernels/device/sparse_body.h"
 #include "kernels/stratified.h"
@@ -39,7 +39,7 @@ struct Draw {
   float* residual;  // in + residual; may be null
   Entries out;
   uint32_t* entries;
-  uint32_t* head;  // of the payload: seed and step; null if it is dense
+  uint32_t* head;  // where the payload's seed and step go; null if it is dense
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -56,7 +56,7 @@ struct Draw {
   }
 };
 
-// The payload is seed, step, and values.
+// Decodes a random-k payload, which holds seed, step and values.
 template <class Sink>
 struct Undraw {
   const std::byte* payload;

@@ -1,7 +1,7 @@
 // Sums and other reductions of arrays, and their scaling: the contract of kernels/reduce.h.
 //
 // A thread has several vectors of 16 bytes of each array, and loads those of the next source before it adds up these.
-// Where the arrays' addresses differ modulo 16, and before and behind their whole vectors, it has single elements.
+// Where the arrays' addresses differ modulo 16, and before and after their whole vectors, it has single elements.
 #pragma once
 #include "core/dtype.h"
 #include "core/op.h"
@@ -46,7 +46,7 @@ struct Float16 {
 template <class E>
 using ValueOf = decltype(E::read({}));
 
-// --- Which of them, and which operator, a reduction has. The host chooses a kernel by this, and a kernel a loop.
+// --- Dispatch on element type and operator. The host chooses a kernel with it, and a kernel chooses a loop.
 
 PYCOLL_FOR_BOTH template <class E, class Use>
 PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_bitwise(ReduceOp op, const Use& use) {
@@ -67,7 +67,7 @@ PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_arithmetic(ReduceOp op, const Use& use)
   }
 }
 
-// Calls use<E, Op>(). op and dtype: as kernel_of() gives them.
+// Calls use<E, Op>() for an op and dtype as kernel_of() returns them.
 PYCOLL_FOR_BOTH template <class Use>
 PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_reduction(ReduceOp op, DType dtype, const Use& use) {
   if (dtype == DType::boolean) return with_bitwise<Bool>(op, use);
@@ -100,14 +100,14 @@ PYCOLL_IN_PLACE PYCOLL_ELEMENT void with_reduction(ReduceOp op, DType dtype, con
   }
 }
 
-// --- Who has which elements.
+// --- How elements are divided among threads.
 
-// Elements of one thread: the first, and where those of its block end.
+// A thread's first element, and the end of its block's elements.
 struct Place {
   uint64_t first, end;
 };
 
-// 16 bytes in four registers: as an array of elements, each of these would take one.
+// A 16-byte vector in four registers. As an array, each element would take a register of its own.
 template <class Stored>
 struct alignas(kVectorBytes) Packed {
   static constexpr uint32_t lanes = kVectorBytes / sizeof(Stored);
@@ -132,7 +132,7 @@ struct alignas(kVectorBytes) Packed {
   }
 
  private:
-  static constexpr uint32_t kBits = 8 * sizeof(Stored), kSharing = 32 / kBits;  // of lanes that share a word
+  static constexpr uint32_t kBits = 8 * sizeof(Stored), kSharing = 32 / kBits;  // bits per lane, and lanes per word
 };
 
 // An element by itself, aligned to its components only.
@@ -145,7 +145,7 @@ struct Single {
   PYCOLL_DEVICE void put(uint32_t, Stored value) { element = value; }
 };
 
-// What a thread has of an array: rows that are kThreads vectors apart, so that those of a warp lie side by side.
+// A thread's part of an array: rows that are kThreads vectors apart, so that those of a warp lie side by side.
 template <class Stored, bool whole>
 struct Rows {
   using Vector = std::conditional_t<whole, Packed<Stored>, Single<Stored>>;
@@ -171,7 +171,7 @@ struct Rows {
   }
 };
 
-// How arrays are divided among blocks: `tiles` of whole vectors from element `head` on, then what is before and behind.
+// The division of an array among blocks: `tiles` of whole vectors from element `head` on, then the head and the tail.
 template <class Stored>
 struct Extent {
   static constexpr uint64_t kWhole = Rows<Stored, true>::tile, kSingle = Rows<Stored, false>::tile;
@@ -183,7 +183,7 @@ struct Extent {
         tiles(tiles),
         blocks(count ? tiles + 1 + (count - head - tiles * kWhole + kSingle - 1) / kSingle : 0) {}
 
-  // part(whole, place) for what a thread has of a block's elements.
+  // Calls part(whole, place) for a thread's share of a block's elements.
   template <class Part>
   PYCOLL_DEVICE void divide(uint64_t block, uint64_t thread, const Part& part) const {
     if (block < tiles) {
@@ -195,12 +195,12 @@ struct Extent {
   }
 };
 
-// What a thread has of (source(0) op source(1) op ...) / divisor.
+// Returns a thread's part of (source(0) op source(1) op ...) / divisor.
 template <class E, class Op, bool whole, class Source>
 PYCOLL_DEVICE Rows<typename E::Stored, whole> reduce_rows(const Source& source, uint32_t sources, int32_t divisor,
                                                           Place at) {
   using Part = Rows<typename E::Stored, whole>;
-  Part now, next{};  // Without a value it would keep its registers through all loops around this.
+  Part now, next{};  // Uninitialized, `next` would keep its registers through all enclosing loops.
   now.load(source(0), at);
   if (sources > 1) next.load(source(1), at);
   ValueOf<E> sum[Part::count];
@@ -239,14 +239,15 @@ struct Reduce {
                   [&](auto whole, Place at) { result<decltype(whole)::value>(at, 0).store(dst, at); });
   }
 
-  // What a thread has of the result. shift: of all sources, in bytes.
+  // Returns a thread's part of the result. `shift` offsets all sources, in bytes.
   template <bool whole>
   PYCOLL_DEVICE Rows<Stored, whole> result(Place at, uint64_t shift) const {
     return reduce_rows<E, Op, whole>([&](uint32_t s) { return src[s] + shift; }, sources, divisor, at);
   }
 };
 
-// The same with the kernels of other ranks, and the result written to each of `also`, too. Few blocks do it all.
+// A Reduce that synchronizes with the kernels of other ranks, and also writes the result to each of `also`. It runs on
+// few blocks.
 template <class E, class Op>
 struct ReduceWithPeers {
   Reduce<E, Op> reduce;

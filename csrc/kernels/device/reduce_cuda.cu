@@ -30,7 +30,7 @@ struct Job {
   double factor;
   Stream stream;
   std::span<std::byte* const> also = {};
-  const DeviceExchange* exchange = nullptr;  // null: with no other rank's kernel
+  const DeviceExchange* exchange = nullptr;  // null if no other rank's kernel takes part
 };
 using Launch = void (*)(const Job&);
 
@@ -78,7 +78,7 @@ void scale(const Job& job) {
   Machine(job.stream).run(body.extent.blocks, body);
 }
 
-// What collectives are mostly asked for has a kernel that does it all; null: of the others.
+// Returns the fused kernel for the most common reductions, or null for the others.
 Launch reduction_with_peers(Kernel kernel) {
   if (kernel.op != ReduceOp::sum) return nullptr;
   switch (kernel.dtype) {
@@ -110,7 +110,7 @@ ValueFormat half_of(DType dtype) {
   return dtype == DType::f16 ? ValueFormat::f16 : ValueFormat::bf16;
 }
 
-// Of dst.count elements, once the arguments make sense.
+// Validates the arguments, and returns the job for dst.count elements.
 Job job_of(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream) {
   PYCOLL_CHECK(is_defined(op, dst.dtype), "cuda: ", name_of(op), " is not defined for ", name_of(dst.dtype));
   PYCOLL_CHECK(!srcs.empty() && srcs.size() <= kMostSources, "cuda: reduce: got ", srcs.size(),
@@ -132,7 +132,7 @@ void reduce_with_peers(const DeviceExchange& exchange, Buffer dst, std::span<std
   Job job = job_of(dst, srcs, op, divisor, stream);
   job.also = also, job.exchange = &exchange;
   if (const Launch launch = reduction_with_peers(kernel_of(op, dst.dtype))) return launch(job);
-  // In steps. Others may still read what this rank has shown them last, so they meet before it shows anything.
+  // Other reductions run in steps. Peers may still read this rank's stage, so a barrier comes before it is overwritten.
   DeviceExchange step{.meeting = exchange.meeting};
   if (exchange.shown_bytes) copy_with_peers(step, {}, stream);
   step.shown = exchange.shown, step.stage = exchange.stage, step.shown_bytes = exchange.shown_bytes;

@@ -29,14 +29,14 @@ inline void add_into(Buffer acc, ConstBuffer x, ReduceOp op, Stream stream) {
 // one.
 void reduce_all(Buffer dst, std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream);
 
-// The same by the kernels of several ranks together, with the result in each of `also`, too.
+// Works like reduce_all(), synchronized with the kernels of other ranks, and also writes the result to each of `also`.
 void reduce_with_peers(const DeviceExchange& exchange, Buffer dst, std::span<std::byte* const> also,
                        std::span<const std::byte* const> srcs, ReduceOp op, int divisor, Stream stream);
 
 // dst[i] = src[i] * factor. Floating and complex types; buffers agree in count and dtype. dst may be src.
 void scale_into(Buffer dst, ConstBuffer src, double factor, Stream stream);
 
-// Halves to f32 and back.
+// These convert f16 or bf16 to f32, and back.
 void widen_into(float* dst, ConstBuffer src, Stream stream);
 void narrow_into(Buffer dst, const float* src, Stream stream);
 

@@ -41,7 +41,7 @@ std::vector<const void*>& known_kernels() {
   return all;
 }
 
-// After these the process can do nothing more on the device.
+// Whether the error is fatal to the context, so that the process can do nothing more on the device.
 bool loses_context(cudaError_t error) {
   switch (error) {
     case cudaErrorIllegalAddress:
@@ -69,8 +69,8 @@ DeviceCache& cache() {
   return all;
 }
 
-// One of our own for the current device: the default one gives its memory back to the system whenever the host waits,
-// and to map it anew takes longer than most kernels. Null where the device has no pools.
+// Returns pycoll's own pool for the current device, or null where there are no pools. The default pool releases its
+// memory whenever the host waits, and mapping it again takes longer than most kernels.
 cudaMemPool_t pool() {
   static std::mutex mutex;
   static std::map<int, cudaMemPool_t> pools;
@@ -94,7 +94,7 @@ cudaMemPool_t pool() {
 void check(int code, const char* call) {
   const auto error = cudaError_t(code);
   if (error == cudaSuccess) return;
-  cudaGetLastError();  // forget it, so that the next call is not blamed
+  cudaGetLastError();  // This clears the error, so that the next call does not report it.
   if (error == cudaErrorInsufficientDriver) {
     int driver = 0;
     cudaDriverGetVersion(&driver);
@@ -138,7 +138,7 @@ int device_count() {
 }
 
 void* driver_function(const char* name) {
-  device_count();  // says what is missing
+  device_count();  // This raises if the driver or the device is missing.
   void* found = nullptr;
 #if CUDART_VERSION >= 12050
   PYCOLL_CUDA(cudaGetDriverEntryPointByVersion(name, &found, 12000, cudaEnableDefault, nullptr));

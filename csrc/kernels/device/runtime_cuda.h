@@ -13,29 +13,29 @@ using Stream = void*;  // a cudaStream_t; null is the default stream
 void check(int error, const char* call);
 
 int device_count();
-// A function of the driver, for what the runtime does not have. `name` is of CUDA 12.0's or earlier.
+// Looks up a driver function that the runtime lacks. `name` must exist in CUDA 12.0.
 void* driver_function(const char* name);
 int runtime_version();  // as CUDA counts: 13000 is 13.0
 
-// Every kernel makes itself known, when the module is loaded.
+// Registers a kernel for load_kernels(). Every kernel does so when the module is loaded.
 bool register_kernel(const void* function);
-// Loads them all onto the current device, which CUDA would do at the first launch of each.
+// Loads all registered kernels onto the current device, which CUDA would do at the first launch of each.
 void load_kernels();
 
-// Enough blocks of 256 threads to fill every multiprocessor of the current device (2048 threads each).
+// Returns enough blocks of 256 threads to fill every multiprocessor of the current device (2048 threads each).
 unsigned most_blocks();
 
 // Copies to the host and waits for the stream, which must not be captured into a graph.
 void read(void* to, const void* from, size_t bytes, Stream stream);
 
-// Memory of the current device for what is enqueued on the stream between the two calls. Aligned to 256 bytes. What was
-// released is kept for the next call.
+// These allocate and free memory of the current device in stream order. It is aligned to 256 bytes, and freed memory is
+// cached for the next call.
 std::byte* allocate(size_t bytes, Stream stream);
 void release(std::byte* memory, Stream stream) noexcept;
 // Returns the current device's kept memory to the driver, as far as the host has seen its release complete.
 void trim_pool();
 
-// The same while this lives.
+// Stream-ordered device memory that is freed with this object.
 class Temporary {
  public:
   Temporary(size_t bytes, Stream stream) : data_(bytes ? allocate(bytes, stream) : nullptr), stream_(stream) {}

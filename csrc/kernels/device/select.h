@@ -27,7 +27,7 @@ struct Emit {
   }
 };
 
-// Memory of one selection, in this order.
+// The offsets of a selection's scratch memory, in this order.
 struct TopkLayout {
   size_t room, work, status, index, value, bytes;
   constexpr TopkLayout(size_t count, size_t k)
@@ -39,14 +39,14 @@ struct TopkLayout {
         bytes(value + room * sizeof(float)) {}
 };
 
-// What is selected, and where it goes.
+// The arguments of a selection.
 struct Selection {
   Floats in;
   float* residual;    // or null
   size_t k;           // at most in.count
-  TopkKept* kept;     // of exact selections that follow each other, or null
-  Entries out;        // k
-  uint32_t* entries;  // how many there are, or null
+  TopkKept* kept;     // the state of successive exact selections, or null
+  Entries out;        // room for k entries
+  uint32_t* entries;  // receives their number, or null
   Choice choice = Choice::exact;
 };
 
@@ -56,7 +56,7 @@ struct Collecting {
   uint32_t blocks;
 };
 
-// All but the second kernel. `scratch` has TopkLayout(in.count, k).bytes, aligned to 16.
+// Launches all of a selection but its second kernel. `scratch` has TopkLayout(in.count, k).bytes, aligned to 16.
 template <class Machine>
 Collecting begin_selection(Machine& machine, const Selection& what, std::byte* scratch) {
   const size_t count = what.in.count, k = what.k, fewest = what.choice == Choice::exact ? k : k - k / 4;
@@ -79,7 +79,7 @@ Collecting begin_selection(Machine& machine, const Selection& what, std::byte* s
   return {job, std::max(blocks, 1u)};
 }
 
-// `scratch` is that of begin_selection.
+// Runs a whole selection, with `scratch` as for begin_selection().
 template <class Machine>
 void select(Machine& machine, const Selection& what, std::byte* scratch) {
   const auto [job, blocks] = begin_selection(machine, what, scratch);

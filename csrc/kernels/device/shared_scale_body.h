@@ -1,4 +1,4 @@
-// Numbers on a grid that is given: the contract of kernels/shared_scale.h.
+// Quantization with given scales on a device: the contract of kernels/shared_scale.h.
 #pragma once
 #include "kernels/device/bound.h"
 #include "kernels/device/codes.h"
@@ -7,7 +7,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// A block takes a tile.
+// Adds the input to the bounded residual. A block takes a tile.
 struct AddBounded {
   Floats residual, in;
   FeedbackRule rule;
@@ -25,7 +25,7 @@ struct AddBounded {
   }
 };
 
-// A warp for each block of elements.
+// Finds the largest magnitude of each block of elements, with one warp per block.
 struct LargestOfBlocks {
   float* scales;
   const float* x;
@@ -58,7 +58,7 @@ struct Snap {
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    constexpr float rounder = 12582912.0f;  // 1.5 * 2^23: what is added to it is rounded to an integer
+    constexpr float rounder = 12582912.0f;  // Adding 1.5 * 2^23 rounds to an integer.
     share(on, count, [&](uint64_t i) {
       const float scale = scales[i / block];
       float code = 0;

@@ -6,7 +6,7 @@
 
 namespace pycoll::kernels::cuda {
 
-// x, scales and out are f32, codes i8 or i16; memory of the current device.
+// These take memory of the current device: x, scales and out in f32, and codes in i8 or i16.
 void add_bounded(Buffer residual, ConstBuffer in, const FeedbackRule& rule, Stream stream);
 void absmax_into(Buffer scales, ConstBuffer x, uint32_t block, Stream stream);
 void snap(Buffer codes, Buffer x, ConstBuffer scales, uint32_t block, int largest, Stream stream);

@@ -8,12 +8,12 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Elements of a block of threads.
+// Returns the number of elements per block of threads.
 PYCOLL_ANYWHERE constexpr uint64_t bit_tile(uint32_t log_block) {
   return uint64_t(kWarps) * (1u << log_block > kSpan ? 1u << log_block : kSpan);
 }
 
-// Mean of the magnitudes whose running sums the lanes have.
+// Returns the mean of the magnitudes whose running sums the lanes hold.
 template <class C>
 PYCOLL_DEVICE float mean(C& on, float sum, uint64_t elements) {
   for (uint32_t width = kWarp / 2; width > 0; width /= 2) sum += on.shuffle(sum, (lane(on) + width) % kWarp);

@@ -1,5 +1,5 @@
-// What becomes of decoded numbers: they are written, or added to what is there. A sink is made before they are decoded,
-// so that what is there is under way meanwhile.
+// The sinks that store decoded numbers or add them to the output. A sink is created before decoding, so that its load
+// of the output overlaps that.
 #pragma once
 #include "kernels/device/pack.h"
 #include "kernels/element.h"

@@ -1,9 +1,9 @@
-// What payloads are made of: dense arrays, and entries of a sparse array.
+// The sources from which payloads are encoded: dense arrays, and the entries of a sparse array.
 //
-// A source has load(), this thread's packs from `first` on, 0 behind the end; feeds(), whether it wants to know what
-// the payload does not carry of them; and lose(), which is told. Those that can be coded by signs load columns as well:
-// elements i, i + kWarp, ... Quantizers call load_for(), share_of() and load_column(), by which a source can bound its
-// residual. These two have no bound.
+// A source's load() gives this thread's packs from `first` on, with 0 beyond the end. feeds() says whether it wants the
+// encoding error, and lose() stores that. Sources for sign coding also load columns: elements i, i + kWarp, ...
+// Quantizers call load_for(), share_of() and load_column(), by which a source can bound its residual. The two sources
+// here have no bound.
 #pragma once
 #include "kernels/device/payload.h"
 #include "kernels/topk.h"
@@ -11,10 +11,10 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Elements of a warp's span that a lane has where neighbouring lanes have neighbouring elements.
+// The elements of a warp's span per lane, when neighbouring lanes hold neighbouring elements.
 inline constexpr uint32_t kColumn = kSpan / kWarp;
 
-// An array, with what was lost before.
+// A source of a dense array plus its residual.
 struct Array {
   Floats in, residual;  // residual.data may be null
 
@@ -52,7 +52,7 @@ struct Array {
   }
 };
 
-// The values of entries. `residual` may be null; it is 0 where they were.
+// A source of the values of entries. `residual` may be null, and is 0 at their indices.
 struct Values {
   Entries from;
   uint64_t entries;

@@ -9,7 +9,7 @@ namespace {
 
 // Copies a list without the zeros that fill up a selection. A block takes one tile of entries.
 struct DropZeros {
-  // Zero before the kernel.
+  // The kernel's counters, which must be zero before it.
   struct State {
     uint32_t next, non_finite;
   };
@@ -61,7 +61,7 @@ struct BalanceLists {
   }
 
  private:
-  // A bound lies in [begin, end).
+  // The range [begin, end) in which a bound lies.
   struct Cut {
     uint32_t begin, end;
     bool open;
@@ -70,14 +70,14 @@ struct BalanceLists {
     Cut of[Chunks::kMost];
   };
 
-  // The entries of all ranks before `bound`. They are summed in two halves, because they may exceed 32 bits.
+  // Counts the entries of all ranks before `bound`. They are summed in two halves, because they may exceed 32 bits.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE uint64_t below(C& on, uint32_t bound) const {
     const uint32_t own = lane(on) < lists.size ? EntryList{lists.of[lane(on)]}.below(bound) : 0;
     const uint64_t high = on.sum(own >> 16);
     return (high << 16) + on.sum(own & 0xffff);
   }
-  // The last bin of the cut that has at most `wanted` entries before it.
+  // Returns the last bin of the cut that has at most `wanted` entries before it.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE Cut narrow(C& on, Cut cut, uint32_t bins, uint64_t wanted) const {
     const uint32_t base = (cut.end - cut.begin) / bins, extra = (cut.end - cut.begin) % bins;

@@ -13,13 +13,13 @@ namespace {
 struct Chosen {
   Entries from;
   const uint32_t* entries;
-  uint64_t dense_from;  // with so many, the payload is the array itself in f32, zeros between them
+  uint64_t dense_from;  // From this many entries on, the payload is the dense f32 array.
   float* residual;      // may be null; 0 at the entries
 
   PYCOLL_DEVICE bool dense() const { return *entries >= dense_from; }
 };
 
-// The values of a payload that is not dense. What they do not carry goes to the residual.
+// Writes the values of a payload that is not dense. Their encoding error goes to the residual.
 template <ValueFormat format>
 struct PackValues {
   Chosen chosen;
@@ -41,10 +41,10 @@ struct PackValues {
   }
 };
 
-// All but the values; of a dense payload, which is zero before, everything.
+// Writes a sparse payload's counts and offsets, or scatters the entries into a dense payload, which is zero before.
 struct PackPlaces {
   Chosen chosen;
-  uint64_t count;  // of the array
+  uint64_t count;  // elements of the array
   ValueFormat format;
   std::byte* payload;
 
@@ -68,7 +68,7 @@ struct PackPlaces {
   }
 
  private:
-  // The first entry whose index is not below.
+  // Returns the first entry whose index is at least `index`.
   PYCOLL_DEVICE uint32_t first_from(uint64_t index) const {
     uint32_t begin = 0, end = *chosen.entries;
     while (begin < end) {
@@ -83,9 +83,9 @@ struct PackPlaces {
   }
 };
 
-// --- Back. Whatever a payload says, nothing outside of it and of the array is touched.
+// --- Decoding. Whatever a payload says, nothing outside it and the array is touched.
 
-// The values of a payload, one at a time.
+// Decodes the values of a payload, one at a time.
 struct Coded {
   std::byte* data;
   uint64_t entries;
@@ -115,7 +115,7 @@ struct SparsePayload {
   PYCOLL_DEVICE Coded values() const { return {data + layout.values, layout.entries, format}; }
 };
 
-// The entries of block on.block() of the payload, as it says.
+// The range of entries that the payload claims for block on.block().
 struct Span {
   uint64_t begin, end;
 };
@@ -132,7 +132,7 @@ PYCOLL_DEVICE Span entries_of_block(C& on, const SparsePayload& payload) {
   return {begin, begin + payload.in_block()[on.block()]};
 }
 
-// A block of threads for each of the payload's.
+// Decodes a sparse payload, with a block of threads for each of its blocks.
 template <class Sink>
 struct Unpack {
   SparsePayload from;
@@ -150,7 +150,7 @@ struct Unpack {
   }
 };
 
-// body(constant), a std::integral_constant that is `format`, one of sparse values.
+// Calls body(constant) with `format`, which is one for sparse values, as a std::integral_constant.
 PYCOLL_FOR_BOTH
 template <class Body>
 PYCOLL_ANYWHERE PYCOLL_IN_PLACE inline void with_values(ValueFormat format, Body body) {

@@ -141,7 +141,7 @@ class TopkCodec final : public ListCodec<TopkChunkCodec> {
  private:
   struct Method {
     Choice choice;
-    device::TopkKept* kept = nullptr;  // only of one chunk
+    device::TopkKept* kept = nullptr;  // only for a single chunk
   };
   // The cleared memory of select() or reduce().
   struct Workspace {

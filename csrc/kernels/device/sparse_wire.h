@@ -9,7 +9,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// What is encoded: in, or in + residual, and where the wire goes. Of the headers, bytes and parameter are filled in.
+// An encoder's input, in or in + residual, and its destination. The headers' bytes and parameter are filled in later.
 struct Wire {
   Floats in;
   float* residual;  // or null
@@ -21,7 +21,7 @@ struct Wire {
   uint64_t dense_bytes() const { return in.count * sizeof(float); }
 };
 
-// The least number of entries, up to k, of which a sparse payload is longer than the array; k + 1 if there is none.
+// Returns the fewest entries, up to k, at which a sparse payload is longer than the array, or k + 1.
 inline uint64_t dense_from(uint64_t count, uint64_t k, ValueFormat format) {
   uint64_t begin = 0, end = k + 1;
   while (begin < end) {
@@ -87,7 +87,7 @@ struct EmitWire {
   }
 };
 
-// Memory of an encoder, in this order: what entries are chosen in, these entries, and how many they are.
+// The offsets of an encoder's scratch memory: the selection's workspace, the chosen entries, and their number.
 struct WireLayout {
   size_t index, value, entries, bytes;
   constexpr WireLayout(size_t choosing, size_t k)
@@ -104,7 +104,8 @@ inline WireLayout topk_wire_layout(size_t count, size_t k) {
   return {TopkLayout(count, k).bytes, k};
 }
 
-// The k largest of them, exactly or nearly. `scratch` has topk_wire_layout().bytes, aligned to 16; k <= in.count.
+// Encodes the k largest elements, exactly or nearly. `scratch` has topk_wire_layout().bytes, aligned to 16; k <=
+// in.count.
 template <class Machine>
 void encode_topk(Machine& machine, const Wire& wire, size_t k, Choice choice, std::byte* scratch) {
   const Entries out = topk_wire_layout(wire.in.count, k).at(scratch);
@@ -143,7 +144,7 @@ void encode_random(Machine& machine, const Wire& wire, const StratifiedSample& s
   seal(machine, wire.data, header.bytes(), Known{header});
 }
 
-// --- Back; the payload has been checked.
+// --- Decoding of a payload that has been checked.
 
 template <class Sink, class Machine>
 void decode_sparse(Machine& machine, Floats out, const SparsePayload& from) {

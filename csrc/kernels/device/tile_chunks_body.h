@@ -7,7 +7,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// The elements of a block in the tile kernels: a tile with positions, or kTile elements without.
+// Returns the elements of a block in the tile kernels: a tile with positions, or kTile elements without.
 PYCOLL_ANYWHERE constexpr uint32_t elements_per_block(const TileLayout& layout) {
   return layout.whole.mark_bits ? layout.whole.length : kTile;
 }

@@ -9,7 +9,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// On a fault that check_tiles() looks for, `is_faulty` becomes 1.
+// Checks a payload as check_tiles() does, and sets `is_faulty` to 1 on a fault.
 struct CheckTiles {
   TileLayout layout;
   const std::byte* payload;
@@ -38,7 +38,7 @@ struct CheckTiles {
   }
 };
 
-// A block takes a tile. The barrier of stage_record orders the zeros before the entries.
+// Decodes tiles with positions, one per block. The barrier of stage_record orders the zeros before the entries.
 struct DecodeTiles {
   TileLayout layout;
   const std::byte* payload;
@@ -58,7 +58,7 @@ struct DecodeTiles {
   }
 };
 
-// A block takes kTile elements.
+// Decodes int2 tiles, with kTile elements per block.
 struct DecodeInt2 {
   TileLayout layout;
   const std::byte* payload;
@@ -107,7 +107,8 @@ struct SumTiles {
     Floats{out + t * step, left < step ? left : step}.store(first_element(on, 0), sum);
   }
 
-  // The records of as many peers as fit are fetched together, so that their latencies overlap.
+  // Sums one tile's entries over all peers. The records of as many peers as fit are fetched together, so that their
+  // latencies overlap.
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void sum_entries(C& on, uint64_t t, Packs<float>& sum) const {
     TileSums& sums = on.template shared<TileSums>();

@@ -15,8 +15,8 @@ struct TileSource {
   const float* in;
   float* residual;  // or null
 
-  // Loads this thread's share of `length` elements from `first` on, padded with zeros.
-  // rule: for a quantizer with blocks of `block` elements.
+  // Loads this thread's share of `length` elements from `first` on, padded with zeros. `rule` is for a quantizer with
+  // blocks of `block` elements.
   template <class C>
   PYCOLL_DEVICE void load(C& on, uint64_t first, uint32_t length, Packs<float>& x, const FeedbackRule& rule = {},
                           uint32_t block = 0) const {
@@ -45,7 +45,8 @@ struct Int2Memory {
   uint32_t records[kTile / kLeastBlock + 2 * kTile / 32];
 };
 
-// A block takes kTile elements. One warp finds the levels of a tile, because the order of its sums is fixed.
+// Encodes int2 tiles, with kTile elements per block. One warp finds the levels of a tile, because the order of its sums
+// is fixed.
 struct EncodeInt2 {
   TileLayout layout;
   TileSource source;
@@ -91,7 +92,7 @@ struct EncodeInt2 {
     return t < tile_of(count) ? layout.whole.length : layout.last.length;
   }
 
-  // Replaces x by what is lost. The zeros that pad it have the code 0, and so set no bit.
+  // Writes the codes, and replaces x by its error. The zeros that pad it have the code 0, and so set no bit.
   template <class C>
   PYCOLL_DEVICE void put_codes(C& on, Int2Memory& memory, uint32_t count, Packs<float>& x) const {
     PYCOLL_UNROLL
@@ -122,7 +123,7 @@ struct PackedRecord {
   PYCOLL_DEVICE static uint32_t omitted_bits(const TileRecord& record) { return record.width < 16 ? 0 : record.lows; }
 };
 
-// Each entry has a thread, and a ballot gathers 32 bits of a bit string.
+// Packs the entries into a record. Each entry has a thread, and a ballot gathers 32 bits of a bit string.
 template <class C>
 PYCOLL_DEVICE void pack_entries(C& on, PackedRecord& to, const TileRecord& record, const TileEntries& entries,
                                 uint32_t count) {
@@ -145,7 +146,7 @@ PYCOLL_DEVICE void pack_entries(C& on, PackedRecord& to, const TileRecord& recor
   }
 }
 
-// A block takes a tile.
+// Encodes tiles with positions, one per block.
 struct EncodeTiles {
   TileLayout layout;
   TileSource source;

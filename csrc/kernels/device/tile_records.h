@@ -21,7 +21,7 @@ struct RecordBits {
 
 inline constexpr uint32_t kPackBytes = kPack * sizeof(uint32_t);
 
-// The aligned vectors that cover a record, wherever it starts.
+// Returns the number of aligned vectors that cover a record, wherever it starts.
 PYCOLL_ANYWHERE constexpr uint32_t vectors_of(const TileRecord& record) {
   return (record.bytes + 2 * kPackBytes - 2) / kPackBytes;
 }
@@ -32,7 +32,7 @@ struct StagedRecords {
   uint32_t words[kVectors * kPack];
 };
 
-// Record t of a payload.
+// A reader of record t of a payload.
 class RecordSource {
  public:
   PYCOLL_DEVICE RecordSource(const TileLayout& layout, const std::byte* payload, uint64_t t)
@@ -63,7 +63,7 @@ class RecordSource {
   uint64_t bytes_, offset_;
 };
 
-// The block copies record t to shared memory, and passes a barrier.
+// Copies record t to shared memory with the whole block, and passes a barrier.
 template <class C>
 PYCOLL_DEVICE RecordBits stage_record(C& on, const TileLayout& layout, const std::byte* payload, uint64_t t) {
   uint32_t* const words = on.template shared<StagedRecords>().words;
@@ -88,7 +88,8 @@ PYCOLL_DEVICE void for_marks(C& on, const TileRecord& record, RecordBits bits, c
   }
 }
 
-// The position is record.length or more if the record has no room for the entry, or places it outside the tile.
+// Returns an entry's position. It is record.length or more if the record has no room for the entry, or places it
+// outside the tile.
 PYCOLL_DEVICE uint32_t position_of(const TileRecord& record, RecordBits bits, uint32_t entry, uint32_t mark) {
   if (entry >= record.entries) return record.length;
   uint32_t position = record.low_bits ? mark - entry : mark;
@@ -110,7 +111,7 @@ PYCOLL_DEVICE void for_record_entries(C& on, const TileRecord& record, RecordBit
   });
 }
 
-// Records without positions are whole words, and are read in place.
+// Returns a record without positions, which consists of whole words and is read in place.
 PYCOLL_DEVICE RecordBits int2_record(const TileLayout& layout, const std::byte* payload, uint64_t t) {
   return {reinterpret_cast<const uint32_t*>(payload + t * layout.whole.bytes), 0};
 }

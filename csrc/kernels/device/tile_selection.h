@@ -7,7 +7,7 @@
 namespace pycoll::kernels::device {
 namespace {
 
-// Magnitudes above `size` are selected, and the first `wanted` of the `equal` ones that have it.
+// A selection threshold: magnitudes above `size` are selected, and the first `wanted` of the `equal` ones that have it.
 struct TileThreshold {
   uint32_t size, wanted, equal;
 };
@@ -18,7 +18,7 @@ struct ThresholdSearch {
   uint32_t candidates[kThreads], listed;
   TileThreshold found;
 
-  // The padding puts the bins that a warp reads together into different banks.
+  // Returns a digit's bin. The padding puts the bins that a warp reads together into different banks.
   PYCOLL_DEVICE uint32_t& bin(uint32_t digit) { return bins[digit + digit / kWarp]; }
 };
 

@@ -1,4 +1,4 @@
-// The values of a record of tiles.h on a device, one at a time.
+// Encodes and decodes the values of a record of tiles.h on a device, one at a time.
 #pragma once
 #include <cstddef>
 
@@ -34,7 +34,7 @@ PYCOLL_DEVICE float finite_or_zero(float x) {
   return magnitude_bits(x) < 0x7f800000 ? x : 0;
 }
 
-// The sum of term(i) over [0, count) in the order of quantize.h, in all lanes of a warp.
+// Returns the sum of term(i) over [0, count) in the order of quantize.h, in all lanes of a warp.
 template <class C, class Term>
 PYCOLL_DEVICE float ordered_sum(C& on, uint32_t count, const Term& term) {
   float sum = 0;
@@ -47,7 +47,7 @@ PYCOLL_DEVICE float ordered_sum(C& on, uint32_t count, const Term& term) {
 struct ValueCoder {
   uint32_t width;
   uint32_t start;   // the record's first word: two levels, or a scale; none from 16 bits on
-  float threshold;  // between the classes
+  float threshold;  // the magnitude that separates the two classes
 
   PYCOLL_DEVICE uint32_t code(float x) const {
     if (width >= 16) return width == 16 ? narrow_bf16(x) : as<uint32_t>(canonical(x));
@@ -65,7 +65,7 @@ struct ValueCoder {
   PYCOLL_DEVICE float lost(float x) const { return finite_or_zero(x - value(code(x))); }
 };
 
-// All lanes of a warp call these, and get the same. x(i) is value i of `count`.
+// These build the coder of `count` values x(i). All lanes of a warp call them, and get the same result.
 
 template <class C, class Values>
 PYCOLL_DEVICE ValueCoder two_levels(C& on, uint32_t count, const Values& x, float threshold) {

@@ -18,7 +18,7 @@ namespace {
 
 using device::Machine;
 
-// A block takes a tile with positions, or kTile elements without.
+// Returns the grid size. A block takes a tile with positions, or kTile elements without.
 uint64_t blocks_of(const TileLayout& layout) {
   return layout.whole.mark_bits ? layout.tiles() : (device::elements_of(layout) + device::kTile - 1) / device::kTile;
 }

@@ -22,34 +22,34 @@
 
 namespace pycoll::kernels::device {
 
-// What stays between the exact selections of one array; zero before the first.
+// The state kept between exact selections of one array; zero before the first.
 struct TopkKept {
   uint32_t floor;   // least size of a candidate; 0: not known
-  uint32_t margin;  // of the floor below the k-th size
+  uint32_t margin;  // the floor's distance below the k-th size
 };
 
-// Of one selection; zero before it.
+// The working state of one selection; zero before it.
 struct TopkWork {
-  uint32_t floor;           // of the sample
-  uint32_t candidates;      // elements that reached the floor, with room or without
-  uint32_t entries;         // that are selected
+  uint32_t floor;           // the floor found from the sample
+  uint32_t candidates;      // elements that reached the floor, whether or not they had room
+  uint32_t entries;         // the number selected
   uint32_t from_array;      // 1: candidates were too few or too many, and the whole array is searched
   uint32_t known;           // 1: the rule needs no histograms
   uint32_t prefix, wanted;  // the upper bits of the k-th size, and how many have them or are yet to be found
   Rule rule;
-  uint32_t next;            // tile of collect
-  uint32_t arrived[5];      // parts of refine and sample
-  PhaseCounters phases[2];  // of each kernel
+  uint32_t next;            // the next tile for collect
+  uint32_t arrived[5];      // finished parts of refine and sample
+  PhaseCounters phases[2];  // one for each kernel
   uint32_t bins[5][kBins];
 };
 
 struct TopkJob {
   Floats in, residual;  // residual.data may be null
-  uint32_t fewest, k;   // entries: enough for a near selection, and wanted; at most the count
+  uint32_t fewest, k;   // enough for a near selection, and wanted; both at most in.count
   TopkSample sample;
-  Entries out;  // k
+  Entries out;  // room for k entries
   Entries candidates;
-  uint32_t room;   // for candidates
+  uint32_t room;   // the capacity of `candidates`
   TopkKept* kept;  // or null
   TopkWork* work;
   uint64_t* status;  // two for each tile of the array, zero before
@@ -58,16 +58,16 @@ struct TopkJob {
 
   // These hold once the first kernel has ended.
   PYCOLL_DEVICE uint32_t collected() const { return work->candidates < room ? work->candidates : room; }
-  // Whether the entries are the candidates, all of them.
+  // Whether the selected entries are exactly the candidates.
   PYCOLL_DEVICE bool settled() const { return k == 0 || (work->known && !work->from_array); }
-  // What the entries are among.
+  // Returns the values to select from: the candidates, or the whole array.
   PYCOLL_DEVICE Floats searched() const {
     if (!work->from_array) return {candidates.value, work->candidates};
     return {residual.data ? residual.data : in.data, in.count};
   }
 };
 
-// The digit `level` (0, 1) of the sample's threshold, which becomes the floor.
+// Finds the digit `level` (0, 1) of the sample's threshold, which becomes the floor.
 template <class C>
 PYCOLL_DEVICE void sample(C& on, const TopkJob& job, uint32_t level) {
   TopkWork& work = *job.work;
@@ -88,7 +88,7 @@ PYCOLL_DEVICE void sample(C& on, const TopkJob& job, uint32_t level) {
   if (level == 1) work.floor = upto ? upto << TopkSample::kTruncated : 1;
 }
 
-// The least size of a candidate; 0 if none is wanted.
+// Returns the least size of a candidate, or 0 if none is wanted.
 template <class C>
 PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
   if (job.k == 0) return 0;
@@ -96,7 +96,7 @@ PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
   if (job.sample.rank == 0) return 1;
   Phases<C> phases(on, &job.work->phases[0]);
   PYCOLL_NO_UNROLL
-  for (uint32_t level = 0; level < 2; ++level)  // the sample's elements lie far apart: one a thread
+  for (uint32_t level = 0; level < 2; ++level)  // The sample is scattered, so each thread takes one element.
     phases.run(phases.parts_for(job.sample.count), [&](Part<C>& part) { sample(part, job, level); });
   phases.wait();
   return job.work->floor;
@@ -105,7 +105,7 @@ PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
 // A tile's elements that this thread holds, and which tile it is.
 struct Held {
   Packs<float> x;
-  uint32_t tile, first, count;  // first: the index of x[0][0]; row r is kRow further each. count: of the array
+  uint32_t tile, first, count;  // `first` is the index of x[0][0], and `count` the array's length.
 
   template <class C>
   PYCOLL_DEVICE Held(C& on, uint32_t tile, const Floats& from)
@@ -122,7 +122,7 @@ struct Held {
   }
 };
 
-// Where elements that a rule wants go, in order, as long as there is room.
+// A selection rule, and the list to which its elements go in order as long as there is room.
 struct Wanted {
   Rule rule;
   uint64_t* status;
@@ -130,13 +130,13 @@ struct Wanted {
   uint32_t room;
 };
 
-// Which of this thread's elements were written, a bit for each, and what this tile and all before it have.
+// A mask of this thread's elements that were written, and the counts up to this tile's end.
 struct Taken {
   uint32_t of[kRows];
   Counts upto;
 };
 
-// `index(r, c)` is an element's index.
+// Writes the held elements that the rule wants. `index(r, c)` is an element's index.
 template <class C, class Index>
 PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Index index) {
   Marks marks{};
@@ -144,7 +144,7 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Inde
   for (uint32_t r = 0; r < kRows; ++r) {
     PYCOLL_UNROLL
     for (uint32_t c = 0; c < kPack; ++c) {
-      const uint32_t size = topk_size(held.x[r][c]);  // 0 behind the end, which is above nothing
+      const uint32_t size = topk_size(held.x[r][c]);  // Elements beyond the end are 0, and so never above.
       marks.certain[r] |= uint32_t(size > to.rule.above) << c;
       const bool ties = to.rule.ties && size == to.rule.above && held.row(r) + c < held.count;
       marks.ties[r] |= uint32_t(ties) << c;
@@ -156,7 +156,7 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Inde
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
     taken.of[r] = 0;
-    for (uint32_t left = marks.certain[r] | marks.ties[r]; left != 0; left &= left - 1) {  // few, as a rule
+    for (uint32_t left = marks.certain[r] | marks.ties[r]; left != 0; left &= left - 1) {  // There are usually few.
       const uint32_t bit = left & (0u - left), c = (bit >> 1) - (bit >> 3);
       const bool is_tie = marks.ties[r] & bit;
       const uint32_t place = to.rule.places(before[r]);
@@ -172,7 +172,7 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Inde
   return taken;
 }
 
-// Decides from the number of candidates what the second kernel does. By one thread.
+// Decides from the number of candidates what the second kernel does. One thread calls it.
 PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor, uint32_t candidates) {
   TopkWork& work = *job.work;
   work.candidates = candidates;
@@ -191,14 +191,15 @@ PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor, uint32_t candidate
 
 template <class C>
 PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor) {
-  const Wanted to{{floor - 1, 0}, job.status, job.candidates, job.room};  // no size is above 0 - 1
+  // With floor 0 this wraps around, and nothing is wanted.
+  const Wanted to{{floor - 1, 0}, job.status, job.candidates, job.room};
   const bool fed = job.residual.data;
   uint32_t next;
   for (uint32_t tile = next_tile(on, &job.work->next); tile < job.tiles(); tile = next) {
     Held held(on, tile, job.in);
     Packs<float> lost;
     if (fed) job.residual.load(held.first, lost);
-    // While these are under way, the next tile is drawn; while this one waits for its place, that comes nearer.
+    // The next tile is claimed while these loads are in flight, and prefetched while this one waits for its offset.
     next = next_tile(on, &job.work->next);
     job.in.expect(on, next);
     if (fed) job.residual.expect(on, next), held.add(lost);
@@ -220,7 +221,7 @@ PYCOLL_DEVICE void restore(C& on, const TopkJob& job) {
   share(on, job.collected(), [&](uint64_t i) { job.residual.data[job.candidates.index[i]] = job.candidates.value[i]; });
 }
 
-// The digit `level` (0, 1, 2) of the k-th size.
+// Finds the digit `level` (0, 1, 2) of the k-th size.
 template <class C>
 PYCOLL_DEVICE void refine(C& on, const TopkJob& job, uint32_t level) {
   TopkWork& work = *job.work;
@@ -236,7 +237,7 @@ PYCOLL_DEVICE void refine(C& on, const TopkJob& job, uint32_t level) {
   if (level == 2) work.rule = {work.prefix, work.wanted};
 }
 
-// Where candidates are looked for next time. By one thread.
+// Stores the floor for the next selection. One thread calls it.
 PYCOLL_DEVICE void keep(const TopkJob& job) {
   TopkKept kept = *job.kept;
   const uint32_t candidates = job.work->candidates, last = job.work->rule.above;
@@ -251,7 +252,7 @@ PYCOLL_DEVICE void keep(const TopkJob& job) {
   *job.kept = kept;
 }
 
-// A block for each tile of job.searched().
+// Writes the selected entries, with a block for each tile of job.searched().
 template <class C>
 PYCOLL_DEVICE void emit(C& on, const TopkJob& job) {
   const bool from_array = job.work->from_array;
@@ -274,7 +275,7 @@ PYCOLL_DEVICE void emit(C& on, const TopkJob& job) {
   }
 }
 
-// The phases that lead from the candidates to the entries in job.out.
+// Runs the phases that lead from the candidates to the entries in job.out.
 template <class C>
 PYCOLL_DEVICE void narrow_down(Phases<C>& phases, const TopkJob& job) {
   if (job.k == 0) return;

@@ -9,11 +9,12 @@
 
 namespace pycoll::kernels::cuda {
 
-// What one selection leaves to the next of the same array; zero before the first. It never changes the result.
+// The size of the state that a selection leaves for the next of the same array. It is zero before the first, and never
+// changes the result.
 inline constexpr size_t kTopkKeptBytes = 8;
 
-// Exactly min(k, count) entries of in, or of in + residual where there is one; then residual = in + residual, and 0 for
-// what was selected.
+// The input of a selection of exactly min(k, count) entries from in, or from in + residual where there is one. The
+// residual becomes in + residual, and 0 for what was selected.
 struct Selection {
   const float* in;
   float* residual;  // or null
@@ -21,11 +22,12 @@ struct Selection {
 };
 void select_topk(const Selection& what, std::byte* kept, Entries out, Stream stream);
 
-// Exact, or nearly k (select_near). `scratch` has topk_scratch_bytes(), and is aligned to 16.
+// The outputs of select_entries(), which selects exactly or nearly k (select_near). Its `scratch` has
+// topk_scratch_bytes(), and is aligned to 16.
 struct Results {
-  std::byte* kept;  // or null, as it must be unless the selection is exact
+  std::byte* kept;  // must be null unless the selection is exact
   Entries out;
-  uint32_t* entries;  // becomes their number, unless it is null
+  uint32_t* entries;  // receives their number, unless it is null
 };
 size_t topk_scratch_bytes(size_t count, size_t k);
 void select_entries(const Selection& what, Choice choice, const Results& to, std::byte* scratch, Stream stream);

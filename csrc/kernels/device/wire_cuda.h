@@ -1,5 +1,5 @@
 // Wires on a CUDA device: headers, what decoders check, and sparse payloads, whose number of entries only the device
-// knows. docs/wire.md has the bytes.
+// knows. docs/internals/wire.md has the bytes.
 //
 // Pointers are memory of the current device, wires aligned to 4 bytes. Calls return once they are enqueued on the
 // stream, but for check(), which waits for what it finds. They raise DeviceError and InvalidArgument.
@@ -12,14 +12,14 @@
 
 namespace pycoll::kernels::cuda {
 
-// What is encoded: in, or in + residual where there is one, which becomes what the payload does not carry.
+// An encoder's input, in or in + residual, and its destination. The residual becomes what the payload does not carry.
 struct SparseWire {
   const float* in;
   float* residual;
   size_t count;          // below 2^31
-  size_t entries;        // at most
-  ValueFormat format;    // of the values: f32, f16, bf16, int8, int4
-  Header sparse, dense;  // of a sparse payload, and of an identity where that is shorter; the rest is filled in
+  size_t entries;        // the most entries
+  ValueFormat format;    // the values' format: f32, f16, bf16, int8 or int4
+  Header sparse, dense;  // for a sparse payload, and for a dense one where that is shorter
   std::byte* wire;
 };
 void encode_topk(const SparseWire& to, Choice choice, Stream stream);
@@ -34,7 +34,7 @@ struct SparseFrom {
 void decode_topk(Store store, float* out, const SparseFrom& from, Stream stream);
 void decode_random(Store store, float* out, const SparseFrom& from, Stream stream);
 
-// What is found in a payload: its checksum, and how many scales are none or entries are out of place.
+// The result of checking a payload: its checksum, and the number of invalid scales and misplaced entries.
 struct Findings {
   uint32_t checksum, faults;
 };

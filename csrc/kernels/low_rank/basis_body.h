@@ -1,5 +1,5 @@
-// What Gram-Schmidt makes of the mean of the short factors, by a Cholesky decomposition. Columns of zeros stay zero.
-// Every sum is exact or has a fixed order, so all ranks get the same bits.
+// Orthonormalizes the mean of the short factors as Gram-Schmidt would, by a Cholesky decomposition. Columns of zeros
+// stay zero. Every sum is exact or has a fixed order, so all ranks get the same bits.
 #pragma once
 #include "kernels/low_rank/common.h"
 
@@ -10,7 +10,7 @@ inline constexpr uint32_t kGramBits = 14;  // With these, f64 adds up the produc
 // This is added to the Gram matrix's diagonal, which has at least 2^26. It shrinks a row that depends on earlier ones.
 inline constexpr double kDamping = 0x1p10;
 
-// Makes row k whole numbers. `projector` gets them transposed, so that multiply_rows() reads neighbours.
+// Rounds row k to integers. `projector` gets them transposed, so that multiply_rows() reads neighbours.
 template <class Team>
 PYCOLL_DEVICE void round_short(Team& team, const Matrix& m, uint32_t k) {
   const size_t width = short_side(m), rank = m.rank;
@@ -20,7 +20,7 @@ PYCOLL_DEVICE void round_short(Team& team, const Matrix& m, uint32_t k) {
   team.each(width, [=](size_t i) { column[i * rank] = row[i] = whole(row[i] / unit); });
 }
 
-// Row k of [G, I], where G is the Gram matrix. Only its upper triangle is needed.
+// Computes row k of [G, I], where G is the Gram matrix. Only its upper triangle is needed.
 template <class Team>
 PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
   const size_t width = short_side(m), rank = m.rank;
@@ -34,8 +34,8 @@ PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
   team.each(rank, [=](size_t j) { row[rank + j] = j == k ? 1.0 : 0.0; });
 }
 
-// Gaussian elimination of [G, I] subtracts from row k a multiple of each earlier row, in their order. The multiples of
-// the finished rows from `first` to `end` go to row k's part of the lower triangle.
+// Stores the multipliers by which Gaussian elimination of [G, I] subtracts the finished rows from `first` to `end` from
+// row k. They go to row k's part of the lower triangle.
 template <class Team>
 PYCOLL_DEVICE void find_multiples(Team& team, const Matrix& m, size_t k, size_t first, size_t end) {
   const size_t stride = 2 * size_t(m.rank);
@@ -45,7 +45,7 @@ PYCOLL_DEVICE void find_multiples(Team& team, const Matrix& m, size_t k, size_t 
   team.sync();
 }
 
-// Subtracts these multiples in so many columns, from `column` on.
+// Subtracts these multiples in `count` columns, from `column` on.
 template <class Team>
 PYCOLL_DEVICE void subtract_multiples(Team& team, const Matrix& m, size_t k, size_t first, size_t end, size_t column,
                                       size_t count) {
@@ -67,7 +67,7 @@ PYCOLL_DEVICE void eliminate_diagonal(Team& team, const Matrix& m, Panel panel) 
   }
 }
 
-// The panel's rows have `rank` further columns that are not zero.
+// Eliminates within the panel's rows in the `rank` further columns that are not zero.
 template <class Team>
 PYCOLL_DEVICE void eliminate_right(Team& team, const Matrix& m, Panel panel, uint32_t task) {
   const size_t done = size_t(task) * Panel::kColumnsOfTask;
@@ -83,7 +83,7 @@ PYCOLL_DEVICE void eliminate_below(Team& team, const Matrix& m, Panel panel, uin
   subtract_multiples(team, m, k, panel.first, panel.end, k, m.rank - task);
 }
 
-// With G = L L', makes the right half of row k that of the inverse of L, rounded so that combine_rows() is exact.
+// Makes the right half of row k that of the inverse of L, where G = L L', rounded so that combine_rows() is exact.
 template <class Team>
 PYCOLL_DEVICE const double* round_inverse(Team& team, const Matrix& m, uint32_t k) {
   double* const row = m.system + size_t(k) * 2 * m.rank + m.rank;

@@ -8,7 +8,7 @@
 //   sync()                                                        Its threads then see what all of them wrote.
 //
 // The order of a reduction differs between teams, so what all ranks must agree on reduces only by Largest.
-// All is in an anonymous namespace, as element.h says why.
+// All is in an anonymous namespace; element.h explains why.
 #pragma once
 #include <cmath>
 
@@ -23,7 +23,7 @@ struct Total {
   using Type = float;
   PYCOLL_ELEMENT static float combine(float a, float b) { return a + b; }
 };
-// It takes the bits of magnitudes, which order as these do, with NaN on top.
+// The maximum of the bits of magnitudes, which order like the numbers, with NaN on top.
 struct Largest {
   using Type = uint32_t;
   PYCOLL_ELEMENT static uint32_t combine(uint32_t a, uint32_t b) { return a > b ? a : b; }
@@ -35,7 +35,7 @@ PYCOLL_ELEMENT uint32_t magnitude_bits(float x) {
 
 inline constexpr float kTiny = 1e-30f;  // It stands in for a norm of zero.
 inline constexpr float kMostShift = 40;
-inline constexpr size_t kPiece = 256;  // Tasks that work on the columns of a factor have so many each.
+inline constexpr size_t kPiece = 256;  // columns of a factor per task
 
 PYCOLL_ELEMENT bool is_turned(const Matrix& m) {
   return m.rows < m.columns;
@@ -47,7 +47,7 @@ PYCOLL_ELEMENT size_t short_side(const Matrix& m) {
   return is_turned(m) ? m.rows : m.columns;
 }
 
-// Rows of the Gram matrix that are eliminated together. It may have none.
+// Rows of the Gram matrix that are eliminated together. A panel may be empty.
 struct Panel {
   static constexpr uint32_t kColumnsOfTask = 32;
 
@@ -56,7 +56,7 @@ struct Panel {
   uint32_t first, end;
 };
 
-// Passes over the gradient take strips of rows. Each has its own sums of the columns, so that their order is fixed.
+// Returns the rows per strip in passes over the gradient. Each strip has its own column sums, so their order is fixed.
 PYCOLL_ELEMENT uint32_t strip_rows(const Matrix& m) {
   return m.rows <= 32 * 512 ? 32 : (m.rows + 511) / 512;
 }
@@ -71,7 +71,7 @@ struct Work {
   PYCOLL_ELEMENT float* flags() const { return base; }
   PYCOLL_ELEMENT float* squares() const { return base + length; }  // squared norms
   PYCOLL_ELEMENT float* spare() const { return base + 2 * length; }
-  PYCOLL_ELEMENT float* weights() const { return base + 3 * length; }  // of the short side
+  PYCOLL_ELEMENT float* weights() const { return base + 3 * length; }  // the short side's weights
   PYCOLL_ELEMENT float& is_sending() const { return weights()[width]; }
   PYCOLL_ELEMENT float& scale() const { return weights()[width + 1]; }
   PYCOLL_ELEMENT float& has_overflowed() const { return weights()[width + 2]; }
@@ -114,7 +114,7 @@ PYCOLL_DEVICE void with_elements(const void* data, ValueFormat format, size_t fi
     body(Elements<ValueFormat::bf16>{static_cast<uint16_t*>(at) + first});
 }
 
-// The least power of two that is above three quarters of those values that are not zero.
+// Returns the least power of two that is above three quarters of those values that are not zero.
 template <class Team>
 PYCOLL_DEVICE float upper_quartile(Team& team, const float* values, size_t count) {
   const auto above = [&](uint32_t bits) {
@@ -127,9 +127,9 @@ PYCOLL_DEVICE float upper_quartile(Team& team, const float* values, size_t count
   return as<float>((exponent < 255 ? exponent + 1 : exponent) << 23);
 }
 
-// Adam weighs all elements alike, but factors follow the norm. So a few rows or columns that are far larger than the
-// others would take all of their precision. Each gets the weight that brings its norm down to eight times the upper
-// quartile. Stronger weights raise a transformer's loss, since ranks differ in them.
+// Weighs down outlying rows or columns. Adam weighs all elements alike, but factors follow the norm. So a few rows or
+// columns that are far larger than the others would take all of their precision. Each gets the weight that brings its
+// norm down to eight times the upper quartile. Stronger weights raise a transformer's loss, since ranks differ in them.
 template <class Team>
 PYCOLL_DEVICE void find_weights(Team& team, const float* squares, size_t count, float* weights) {
   const float limit = 64 * upper_quartile(team, squares, count);
@@ -151,15 +151,15 @@ PYCOLL_DEVICE void add_sketch(Team& team, const Bucket& bucket, const Matrix& m,
   });
 }
 
-// A BLAS adds a product's terms in an order of its own. So factors are rounded to small whole multiples of a power of
-// two. Every partial sum is then exact, and the order has no effect. This returns that power of two, for numbers up to
-// 2^bits. The product of two units is a normal number, so it does not matter who flushes subnormal ones.
+// Returns the power of two whose integer multiples, up to 2^bits, a factor is rounded to. Every partial sum of a
+// product is then exact, so the order in which a BLAS adds has no effect. The product of two units is a normal number,
+// so flushing subnormals has none either.
 PYCOLL_ELEMENT float unit_for(uint32_t largest_bits, uint32_t bits) {
   const uint32_t exponent = largest_bits >> 23, least = 127 - 60 + bits;
   return as<float>((exponent == 255 ? exponent : (exponent > least ? exponent : least) - bits + 1) << 23);
 }
 
-// To nearest, and ties to even.
+// Rounds to the nearest integer, with ties to even.
 PYCOLL_ELEMENT float whole(float x) {
   return (x + 0x1.8p23f) - 0x1.8p23f;
 }
@@ -173,14 +173,14 @@ PYCOLL_ELEMENT uint32_t ceil_log2(uint32_t count) {
   return log;
 }
 
-// With so many bits the product of both factors is exact in f32. Eight bits also pass unchanged through TensorFloat-32
-// and bfloat16, in which a script may let torch multiply.
+// Returns the bits per factor element with which the product of both factors is exact in f32. Eight bits also pass
+// unchanged through TensorFloat-32 and bfloat16, in which a script may let torch multiply.
 PYCOLL_ELEMENT uint32_t factor_bits(const Matrix& m) {
   const uint32_t bits = (24 - ceil_log2(m.rank)) / 2;
   return bits < 8 ? bits : 8;
 }
 
-// Anything that is not a number counts as 0.
+// Clamps a shift to [0, kMostShift]. NaN counts as 0.
 PYCOLL_ELEMENT float clamped_shift(float shift) {
   return shift > 0 ? (shift < kMostShift ? shift : kMostShift) : 0.0f;
 }

@@ -33,7 +33,7 @@ PYCOLL_DEVICE void measure(Team& team, const Bucket& bucket, const Matrix& m, ui
   if (m.residual) measure_one(m.residual, m.residual_format, work.spare() + strip.first, nullptr);
 }
 
-// Leaves the weights of the short side. Returns the gradient's squared norm under these.
+// Computes the weights of the short side, and returns the gradient's squared norm under them.
 template <class Team>
 PYCOLL_DEVICE float weigh_short_side(Team& team, const Matrix& m) {
   const Work work(m);
@@ -51,7 +51,7 @@ PYCOLL_DEVICE float weigh_short_side(Team& team, const Matrix& m) {
   return team.reduce(width, Total{}, [=](size_t i) { return squares[i] * weights[i] * weights[i]; });
 }
 
-// Leaves spare()[row] as 1 where the residual is to be cleared, and as 0 elsewhere.
+// Sets spare()[row] to 1 where the residual is to be cleared, and to 0 elsewhere.
 //
 // The first rule clears the residual of each row without a gradient, so most of what a table's row gets in one step is
 // never sent. The second goes on sending it until little is left. It holds the residual of a matrix without any
@@ -90,7 +90,8 @@ PYCOLL_DEVICE void decide(Team& team, const Bucket& bucket, const Matrix& m) {
   });
 }
 
-// Rows that do not change are not written, so the pages of a table's unused rows take no memory.
+// Adds the gradient to the residual. Rows that do not change are not written, so the pages of a table's unused rows
+// take no memory.
 template <class Team>
 PYCOLL_DEVICE void add_gradient(Team& team, const Matrix& m, uint32_t task) {
   const Work work(m);
@@ -117,7 +118,8 @@ PYCOLL_DEVICE void make_first_guess(Team& team, const Bucket& bucket, const Matr
   add_sketch(team, bucket, m, k, nullptr);
 }
 
-// Only the span of the rows matters. A codec's block may hold rows of several matrices, so all get the same size.
+// Normalizes row k of the short factor. Only the span of the rows matters. A codec's block may hold rows of several
+// matrices, so all get the same size.
 template <class Team>
 PYCOLL_DEVICE void scale_short_row(Team& team, const Bucket& bucket, const Matrix& m, uint32_t k) {
   const Work work(m);
@@ -135,8 +137,9 @@ PYCOLL_DEVICE void scale_short_row(Team& team, const Bucket& bucket, const Matri
   team.each(width, [=](size_t i) { row[i] = row[i] / divisor * factor; });
 }
 
-// All ranks need the same scales for a long factor, which shares the codec's blocks too, and the same weights. Both
-// travel as logarithms with the short factors. Those of the weights are halved, so that they take few bits.
+// Writes the shifts. All ranks need the same scales for a long factor, which shares the codec's blocks too, and the
+// same weights. Both travel as logarithms with the short factors. Those of the weights are halved, so that they take
+// few bits.
 template <class Team>
 PYCOLL_DEVICE void write_shifts(Team& team, const Bucket& bucket, const Matrix& m) {
   const float* const sizes = bucket.sizes;

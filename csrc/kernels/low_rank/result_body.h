@@ -51,7 +51,7 @@ PYCOLL_DEVICE void round_long(Team& team, const Bucket& bucket, const Matrix& m,
       [=](size_t j, uint32_t any) { flags[j] = any ? 1.0f : 0.0f; });
 }
 
-// The weights of the long side come from the mean, and only steer the search for the next basis.
+// Computes the weights of the long side from the mean. They only steer the search for the next basis.
 template <class Team>
 PYCOLL_DEVICE void weigh_long(Team& team, const Bucket& bucket, const Matrix& m) {
   const Work work(m);
@@ -65,7 +65,8 @@ PYCOLL_DEVICE void weigh_long(Team& team, const Bucket& bucket, const Matrix& m)
     find_weights(team, squares, work.length, weights);
 }
 
-// Every rank has the same mean, so all forget what is not finite, or it would be sent again and again.
+// Makes row k of the next guess. After an overflow, which all ranks see in the mean, they clear the residual, or it
+// would be sent again and again.
 template <class Team>
 PYCOLL_DEVICE void make_guess(Team& team, const Bucket& bucket, const Matrix& m, uint32_t k) {
   const Work work(m);
