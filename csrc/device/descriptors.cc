@@ -65,14 +65,14 @@ DescriptorInbox::~DescriptorInbox() {
 // Sends a descriptor. Returns false if the peer's inbox is full.
 bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
   const Address address(to);
-  Letter letter;
-  letter.from = name_;
-  letter.header.msg_name = const_cast<sockaddr*>(address.get()), letter.header.msg_namelen = address.bytes;
-  letter.header.msg_controllen = CMSG_SPACE(sizeof descriptor);
-  cmsghdr* const enclosed = CMSG_FIRSTHDR(&letter.header);
-  enclosed->cmsg_level = SOL_SOCKET, enclosed->cmsg_type = SCM_RIGHTS, enclosed->cmsg_len = CMSG_LEN(sizeof descriptor);
-  std::memcpy(CMSG_DATA(enclosed), &descriptor, sizeof descriptor);
-  if (sendmsg(socket_, &letter.header, MSG_NOSIGNAL) >= 0) return true;
+  Letter datagram;
+  datagram.from = name_;
+  datagram.header.msg_name = const_cast<sockaddr*>(address.get()), datagram.header.msg_namelen = address.bytes;
+  datagram.header.msg_controllen = CMSG_SPACE(sizeof descriptor);
+  cmsghdr* const rights = CMSG_FIRSTHDR(&datagram.header);
+  rights->cmsg_level = SOL_SOCKET, rights->cmsg_type = SCM_RIGHTS, rights->cmsg_len = CMSG_LEN(sizeof descriptor);
+  std::memcpy(CMSG_DATA(rights), &descriptor, sizeof descriptor);
+  if (sendmsg(socket_, &datagram.header, MSG_NOSIGNAL) >= 0) return true;
   PYCOLL_CHECK_AS(DeviceError, errno == EAGAIN || errno == EINTR, "process ", to.process,
                   " cannot be given device memory: ", std::strerror(errno));
   return false;
@@ -80,12 +80,12 @@ bool DescriptorInbox::send(const InboxName& to, int descriptor) const {
 
 // Returns a received descriptor, or -1. Any user may write to an abstract socket, so the sender's uid is checked.
 int DescriptorInbox::receive(InboxName& from) const {
-  Letter letter;
-  const ssize_t bytes = recvmsg(socket_, &letter.header, MSG_CMSG_CLOEXEC);
+  Letter datagram;
+  const ssize_t bytes = recvmsg(socket_, &datagram.header, MSG_CMSG_CLOEXEC);
   if (bytes < 0) return -1;
   bool same_user = false;
   std::vector<int> descriptors;
-  for (cmsghdr* part = CMSG_FIRSTHDR(&letter.header); part; part = CMSG_NXTHDR(&letter.header, part)) {
+  for (cmsghdr* part = CMSG_FIRSTHDR(&datagram.header); part; part = CMSG_NXTHDR(&datagram.header, part)) {
     if (part->cmsg_type == SCM_CREDENTIALS) {
       ucred sender;
       std::memcpy(&sender, CMSG_DATA(part), sizeof sender);
@@ -95,7 +95,7 @@ int DescriptorInbox::receive(InboxName& from) const {
         std::memcpy(&descriptors.emplace_back(), CMSG_DATA(part) + at, sizeof(int));
     }
   }
-  from = letter.from;
+  from = datagram.from;
   if (same_user && bytes == ssize_t(sizeof from) && descriptors.size() == 1) return descriptors.front();
   for (const int descriptor : descriptors) close(descriptor);
   return -1;
@@ -106,8 +106,8 @@ std::vector<int> DescriptorInbox::exchange(const std::vector<InboxName>& peers, 
   size_t sent = 0, received = 0;
   try {
     while (sent < peers.size() || received < peers.size()) {
-      const bool gave = sent < peers.size() && send(peers[sent], own);
-      sent += gave;
+      const bool has_sent = sent < peers.size() && send(peers[sent], own);
+      sent += has_sent;
       InboxName from;
       const int descriptor = receive(from);
       const auto sender = std::ranges::find(peers, from);
@@ -117,7 +117,7 @@ std::vector<int> DescriptorInbox::exchange(const std::vector<InboxName>& peers, 
         continue;
       }
       if (descriptor >= 0) close(descriptor);
-      if (!gave) {
+      if (!has_sent) {
         PYCOLL_CHECK_AS(DeviceError, !deadline.passed(), "got the device memory of ", received, " of ", peers.size(),
                         " other processes of this user in time");
         std::this_thread::sleep_for(std::chrono::milliseconds(1));

@@ -144,8 +144,8 @@ Nccl::UniqueId NcclGroup::agree(Deadline deadline, std::string_view operation) {
     for (int peer = 1; peer < net.size(); ++peer) net.recv(peer, bytes_of(offers[size_t(peer)]));
     std::string refusal = refusal_of(offers, host_.peers());
     if (refusal.empty())
-      if (const Result made = nccl_->get_unique_id(&verdict.id); made != Result::success)
-        refusal = concat("cannot be used: ", sentence_of(made));
+      if (const Result status = nccl_->get_unique_id(&verdict.id); status != Result::success)
+        refusal = concat("cannot be used: ", sentence_of(status));
     put(verdict.refusal, refusal);
     for (int peer = 1; peer < net.size(); ++peer) net.send(peer, bytes_of(verdict));
   } else {
@@ -159,7 +159,7 @@ Nccl::UniqueId NcclGroup::agree(Deadline deadline, std::string_view operation) {
 NcclGroup::~NcclGroup() {
   watch_.reset();
   if (comm_ && nccl_->comm_finalize(comm_) != Result::success)
-    for (const Deadline soon = Deadline::after(kEndWithin); state() == Result::in_progress && !soon.passed();)
+    for (const Deadline grace = Deadline::after(kEndWithin); state() == Result::in_progress && !grace.passed();)
       std::this_thread::sleep_for(std::chrono::milliseconds(1));
   if (comm_ && state() == Result::success) {
     nccl_->comm_destroy(comm_);
@@ -187,21 +187,21 @@ void NcclGroup::wait(Result result, Deadline deadline, std::string_view operatio
     if (result == Result::in_progress) result = state();
     return result != Result::in_progress;
   };
-  auto looked = Deadline::Clock::now();
+  auto last_check = Deadline::Clock::now();
   for (int i = 0; !done(); ++i) {
     if (i < kYields)
       sched_yield();
     else
       std::this_thread::sleep_for(std::chrono::microseconds(50));
     const auto now = Deadline::Clock::now();
-    if (now - looked < std::chrono::duration<double>(kGroupLook)) continue;
-    looked = now;
+    if (now - last_check < std::chrono::duration<double>(kGroupLook)) continue;
+    last_check = now;
     poll_interrupt();
     host_.peers().check_deaths(done);
     if (deadline.passed() && !done()) host_.peers().expire(others());
   }
   if (result == Result::success) return;
-  for (const Deadline soon = Deadline::after(kDying); !soon.passed(); sched_yield())
+  for (const Deadline grace = Deadline::after(kDying); !grace.passed(); sched_yield())
     host_.peers().check_deaths([] { return false; });
   throw DeviceError(concat(operation, ": ", sentence_of(result)));
 } catch (...) {
@@ -224,8 +224,8 @@ Result NcclGroup::state() {
     throw DeviceError("NCCL's communicator was aborted");
   }
   Result state = Result::success;
-  const Result asked = nccl_->comm_get_async_error(comm_, &state);
-  return asked == Result::success ? state : asked;
+  const Result query_result = nccl_->comm_get_async_error(comm_, &state);
+  return query_result == Result::success ? state : query_result;
 }
 
 std::string NcclGroup::sentence_of(Result result) const {

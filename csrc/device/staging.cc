@@ -181,21 +181,21 @@ void Staging::wait(Ticket ticket, Deadline deadline) {
 
 // A finished copy does not wake the inner transport, so that must not sleep while copies are pending.
 void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline deadline) {
-  auto looked = Deadline::Clock::now();
+  auto last_check = Deadline::Clock::now();
   const auto awaits_copies = [this] { return copying_ > 0 || is_device_behind(); };
-  for (Deadline for_copies = deadline.renewed(); !ready();) {
+  for (Deadline copy_deadline = deadline.renewed(); !ready();) {
     if (!awaits_copies()) {
       inner_.wait_until([&] { return ready() || awaits_copies(); }, peer, deadline);
-      for_copies = deadline.renewed();
+      copy_deadline = deadline.renewed();
       continue;
     }
     sched_yield();  // It does not sleep, since messages advance only while they are polled.
     const auto now = Deadline::Clock::now();
-    if (now - looked < std::chrono::duration<double>(kStagingLook)) continue;
-    looked = now;
+    if (now - last_check < std::chrono::duration<double>(kStagingLook)) continue;
+    last_check = now;
     poll_interrupt();
     inner_.peers().check_deaths(ready);  // The peer may have left, since this rank waits only for its own device.
-    PYCOLL_CHECK_AS(Timeout, !for_copies.passed() || ready(), "rank ", inner_.peers().world_rank(rank()),
+    PYCOLL_CHECK_AS(Timeout, !copy_deadline.passed() || ready(), "rank ", inner_.peers().world_rank(rank()),
                     "'s CUDA device had not copied a message when the time was over");
   }
 }

@@ -29,16 +29,16 @@ DeviceWatch::~DeviceWatch() {
 // NCCL's abort goes back to its thread's device, and would make a context on device 0. The thread chooses its own
 // before the first launch, since it cannot while one blocks.
 void DeviceWatch::start_watcher() {
-  std::promise<void> chosen;
-  const std::future<void> ready = chosen.get_future();
-  watcher_ = std::thread([this, chosen = std::move(chosen)]() mutable {
+  std::promise<void> device_set;
+  const std::future<void> ready = device_set.get_future();
+  watcher_ = std::thread([this, device_set = std::move(device_set)]() mutable {
     std::optional<RelaxedCapture> relaxed;
     try {
       device_runtime().use(device_);
       relaxed.emplace();
     } catch (const DeviceError&) {  // The other thread tells of a lost context.
     }
-    chosen.set_value();
+    device_set.set_value();
     watch_peers();
   });
   ready.wait();
@@ -135,11 +135,11 @@ std::optional<Failure> DeviceWatch::suspicion() {
   const int own = peers_.world_rank(peers_.rank());
   for (int peer = 0; peer < peers_.size(); ++peer) {
     // A rank that has left has waited for its own device, so it has done its part of all that this one waits for.
-    const char* const how = peers_.has_left(peer) ? nullptr : processes_[size_t(peer)].end();
-    if (!how || peers_.has_left(peer)) continue;
+    const char* const reason = peers_.has_left(peer) ? nullptr : processes_[size_t(peer)].end();
+    if (!reason || peers_.has_left(peer)) continue;
     const Member& gone = peers_.member(peer);
     return Failure{Failure::Kind::peer_failed, gone.world_rank, gone.host, peers_.status(peer),
-                   concat("rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", how,
+                   concat("rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", reason,
                           " while the device of rank ", own, " waited for its; ", peers_.status(peer))};
   }
   if (!unfinished() || !deadline_.passed()) return {};

@@ -23,10 +23,10 @@ bool processor_has(Simd level) {
   }
 }
 
-Simd named(std::string_view name, const char* who) {
+Simd named(std::string_view name, const char* caller) {
   for (size_t level = 0; level < kSimdNames.size(); ++level)
     if (kSimdNames[level] == normalized(name)) return Simd(level);
-  throw InvalidArgument(concat(who, ": wanted scalar, neon, avx2 or avx512, got '", name, "'"));
+  throw InvalidArgument(concat(caller, ": wanted scalar, neon, avx2 or avx512, got '", name, "'"));
 }
 
 }  // namespace

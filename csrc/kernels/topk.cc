@@ -145,19 +145,19 @@ size_t select(const float* in, float* residual, size_t count, size_t k, size_t f
               Scratch& scratch) {
   uint32_t least = k == 0 ? kInfinite : estimate(in, residual, TopkSample(count, fewest), scratch);
   Candidates all = collect_in_parts(in, residual, count, k, least, scratch);
-  const bool again = all.entries < fewest;
-  if (again) {
+  const bool needs_second_pass = all.entries < fewest;
+  if (needs_second_pass) {
     for (size_t i = 0; residual && i < all.entries; ++i) residual[all.index[i]] = all.value[i];
     least = 0;
     all = collect_in_parts(residual ? residual : in, nullptr, count, k, least, scratch);
   }
   if (all.entries > k) {
-    least = keep_largest(all, k, least, again ? nullptr : residual, out).threshold;
+    least = keep_largest(all, k, least, needs_second_pass ? nullptr : residual, out).threshold;
   } else {
     std::copy_n(all.index, all.entries, out.index);
     std::copy_n(all.value, all.entries, out.value);
   }
-  for (size_t i = 0; again && residual && i < all.entries; ++i) residual[out.index[i]] = 0;
+  for (size_t i = 0; needs_second_pass && residual && i < all.entries; ++i) residual[out.index[i]] = 0;
   state.threshold = least;
   return all.entries;
 }

@@ -83,8 +83,8 @@ void Detector::handle(const Reply& event, double now) {
       event.is_handshake_slow ? timers::kWhileShakingHands * timers::handshake_factor(size()) : timers::kUdpAlone;
   if (event.via != Via::tcp && peer.control != SocketStatus::open && now - peer.disconnected > longest_without_tcp)
     return;
-  const double took = now - std::exchange(peer.unanswered_since, kNever);
-  peer.slowest_reply = std::max(std::min({took, timeouts_.suspicion, timers::kSlowestReply}),
+  const double reply_time = now - std::exchange(peer.unanswered_since, kNever);
+  peer.slowest_reply = std::max(std::min({reply_time, timeouts_.suspicion, timers::kSlowestReply}),
                                 peer.slowest_reply * timers::kSlowReplyDecay);
   peer.replied = now;
   // Heartbeats are aligned to the interval, so that one wakeup serves all neighbours.

@@ -16,9 +16,10 @@ namespace timers = liveness::timers;
 
 // Returns the number of ranks per core on this host.
 double sharers(const Peers& peers) {
-  double here = 0;
-  for (int rank = 0; rank < peers.size(); ++rank) here += peers.member(rank).host == peers.member(peers.rank()).host;
-  return here / std::max(1u, std::thread::hardware_concurrency());
+  double local_ranks = 0;
+  for (int rank = 0; rank < peers.size(); ++rank)
+    local_ranks += peers.member(rank).host == peers.member(peers.rank()).host;
+  return local_ranks / std::max(1u, std::thread::hardware_concurrency());
 }
 
 }  // namespace
@@ -61,8 +62,8 @@ std::optional<Letter> Membership::next(double seconds) {
 
 void Membership::hear_late(const Letter& letter) {
   const int from = last_ ? place_of(letter.from, last_->members) : -1;
-  const bool counts = letter.kind == Kind::consensus || letter.kind == Kind::gossip;
-  if (from < 0 || letter.generation != last_->generation || !counts) {
+  const bool is_agreement = letter.kind == Kind::consensus || letter.kind == Kind::gossip;
+  if (from < 0 || letter.generation != last_->generation || !is_agreement) {
     ++dropped_;
     return;
   }
@@ -130,15 +131,15 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
   Agreement& agreement = election.agreement;
   const Consensus& consensus = agreement.consensus();
   const Waiting& waiting = agreement.waiting();
-  const double look = agreement.poll_interval();
-  const Deadline last = Deadline::after(deadline.left() + timers::kOvertime);
+  const double poll_seconds = agreement.poll_interval();
+  const Deadline final_deadline = Deadline::after(deadline.left() + timers::kOvertime);
   const double pause = std::max(timers::kBatchPerMember * double(members_.size()),
                                 timers::kBatchPerSharer * sharers(transport_->peers()));
-  double looked = 0;
-  bool quiet = false;  // All letters were read, which matters since a dead rank may have sent some.
+  double last_poll = 0;
+  bool is_drained = false;  // All letters were read, which matters since a dead rank may have sent some.
   while (!consensus.members()) {
-    if (const double now = Deadline::now(); quiet && now - looked > look) {
-      looked = now;
+    if (const double now = Deadline::now(); is_drained && now - last_poll > poll_seconds) {
+      last_poll = now;
       if (deadline.passed()) agreement.expire();
       agreement.look(election, now);
       const bool is_needless = optional && has_absent_left(waiting);
@@ -151,16 +152,16 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
         throw Timeout(concat("shrink: too few ranks arrived to form a quorum with ", name_of(transport_->rank())));
       if (gives_up) give_up(consensus);
       poll_interrupt();
-      PYCOLL_CHECK_AS(Timeout, !last.passed(), "shrink: ", name_of(transport_->rank()),
+      PYCOLL_CHECK_AS(Timeout, !final_deadline.passed(), "shrink: ", name_of(transport_->rank()),
                       " timed out waiting for consensus on the new membership");
     }
-    if (quiet && agreement.post(election)) {
+    if (is_drained && agreement.post(election)) {
       rest(pause);
-      quiet = false;
+      is_drained = false;
     }
-    const std::optional<Letter> letter = next(quiet ? look : 0);
-    quiet = !letter;
-    if (quiet || letter->kind == Kind::gathered) continue;
+    const std::optional<Letter> letter = next(is_drained ? poll_seconds : 0);
+    is_drained = !letter;
+    if (is_drained || letter->kind == Kind::gathered) continue;
     agreement.hear(election, place_of(letter->from, members_), letter->kind, letter->bytes, Deadline::now());
   }
 }
@@ -193,11 +194,12 @@ void Membership::agree(Deadline deadline, double healing, bool optional) {
 std::vector<std::string> Membership::allgather(const std::string& mine, Deadline deadline) {
   const int size = int(members_.size()), self = place_of(transport_->rank(), members_);
   // The agreement may have waited until the deadline.
-  const Deadline last = Deadline::after(deadline.left() + timers::kOvertime);
+  const Deadline final_deadline = Deadline::after(deadline.left() + timers::kOvertime);
   std::vector<std::string> all(members_.size());
   all[size_t(self)] = mine;
   if (!pattern::are_many(size)) {
-    for (auto& [place, bytes] : exchange(others(), mine, others(), last)) all[size_t(place)] = std::move(bytes);
+    for (auto& [place, bytes] : exchange(others(), mine, others(), final_deadline))
+      all[size_t(place)] = std::move(bytes);
     return all;
   }
   const pattern::Dissemination graph{self, size};
@@ -208,8 +210,8 @@ std::vector<std::string> Membership::allgather(const std::string& mine, Deadline
   for (int round = 0; round < graph.rounds(); ++round) {
     Writer writer;
     for (int i = 0; i < graph.blocks(round); ++i) writer.put(below(i));
-    const auto came = exchange({graph.above(round)}, writer.take(), {graph.below(round)}, last);
-    Reader reader(came.begin()->second, size);
+    const auto received = exchange({graph.above(round)}, writer.take(), {graph.below(round)}, final_deadline);
+    Reader reader(received.begin()->second, size);
     for (int i = 0; i < graph.blocks(round); ++i) below(graph.distance(round) + i) = reader.text();
     reader.end();
   }
@@ -227,12 +229,12 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
   const auto is_open = [&](int place) {
     return (from.contains(place) && gathered_[place].empty()) || !mailbox_.has_sent(members_[size_t(place)]);
   };
-  const double look = last_ ? last_->agreement.poll_interval() : timers::kPoll;
-  for (double looked = Deadline::now();;) {
+  const double poll_seconds = last_ ? last_->agreement.poll_interval() : timers::kPoll;
+  for (double last_poll = Deadline::now();;) {
     const auto awaited = std::ranges::find_if(partners, is_open);
     if (awaited == partners.end()) break;
-    if (const double now = Deadline::now(); now - looked > look) {
-      looked = now;
+    if (const double now = Deadline::now(); now - last_poll > poll_seconds) {
+      last_poll = now;
       poll_interrupt();
       if (transport_->peers().is_excluded()) begin_anew(transport_->rank(), "was excluded");
       // A member that has done its part may end. One that is silent would fail the next group, and may be what the
@@ -245,7 +247,7 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
       PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()), " timed out waiting for ",
                       name_of(members_[size_t(*awaited)]));
     }
-    std::optional<Letter> letter = next(look);
+    std::optional<Letter> letter = next(poll_seconds);
     if (!letter) continue;
     const int sender = letter->from;
     if (letter->kind != Kind::gathered) {

@@ -83,15 +83,15 @@ void Collector::add_hashed(const Key& key, uint64_t hash, const Value& value) {
   if constexpr (std::is_same_v<Value, Number>) kinds_.add(key.type, value.real ? 'f' : 'i');
   if constexpr (std::is_same_v<Value, uint64_t>) kinds_.add(key.type, 'd');
   if constexpr (std::is_same_v<Value, std::string_view>) kinds_.add(key.type, value[0]);
-  const auto try_to = [&] {
+  const auto try_add = [&] {
     if constexpr (std::is_same_v<Value, std::string_view>)
       return groups_.add(key, value);
     else
       return groups_.add(key, hash, value);
   };
-  if (try_to()) return;
+  if (try_add()) return;
   if (!groups_.empty()) around_([&] { drain(); });
-  PYCOLL_CHECK(try_to(), "mapreduce: a record of ", key.bytes.size(),
+  PYCOLL_CHECK(try_add(), "mapreduce: a record of ", key.bytes.size(),
                " bytes of key does not fit into the memory for records, at most ", groups_.most_record(), " bytes");
 }
 

@@ -59,19 +59,19 @@ bool Merge::next(Record& record) {
   const uint64_t token = sources_[first].token;
   advance(first);
   record = {key, value_};
-  const auto again = [&] {
+  const auto next_has_same_key = [&] {
     return !heap_.empty() && sources_[heap_[0]].token == token && sources_[heap_[0]].record.key == key;
   };
-  if (fold_ == Fold::none || !again()) return true;
+  if (fold_ == Fold::none || !next_has_same_key()) return true;
   if (fold_ == Fold::set) {
     ids_.clear();
     ids_.add(value_);
-    for (; again(); advance(heap_[0])) ids_.add(sources_[heap_[0]].record.value);
+    for (; next_has_same_key(); advance(heap_[0])) ids_.add(sources_[heap_[0]].record.value);
     value_.clear();
     ids_.put(value_);
   } else {
     Number sum = take_number(value_);
-    for (; again(); advance(heap_[0])) fold_into(fold_, sum, take_number(sources_[heap_[0]].record.value));
+    for (; next_has_same_key(); advance(heap_[0])) fold_into(fold_, sum, take_number(sources_[heap_[0]].record.value));
     value_.clear();
     put_number(value_, sum);
   }

@@ -51,10 +51,10 @@ Transfer* Phases::transfer(int peer, bool incoming) {
 }
 
 void Phases::posted(int peer, bool incoming, size_t bytes) {
-  Transfer* const with = transfer(peer, incoming);
-  if (!with) return;
-  with->bytes += bytes;
-  if (!incoming) with->ended = ticks();
+  Transfer* const entry = transfer(peer, incoming);
+  if (!entry) return;
+  entry->bytes += bytes;
+  if (!incoming) entry->ended = ticks();
 }
 
 void Phases::begin_wait(int peer) {
@@ -73,10 +73,10 @@ void Phases::end_wait(int peer) {
 }
 
 void Phases::received(int peer) {
-  Transfer* const with = transfer(peer, true);
-  if (!with) return;
-  with->wait += wait_end_ - wait_begin_;
-  with->ended = wait_end_;
+  Transfer* const entry = transfer(peer, true);
+  if (!entry) return;
+  entry->wait += wait_end_ - wait_begin_;
+  entry->ended = wait_end_;
 }
 
 }  // namespace pycoll::trace

@@ -98,7 +98,7 @@ Failure Peers::end_of(int rank, const std::string& how) const {
 void Peers::fail(const Failure& failure) {
   announce(failure);
   // Another rank may have announced first, and be about to write: all raise the same.
-  for (const Deadline soon = Deadline::after(kMoment); !soon.passed(); sched_yield())
+  for (const Deadline grace = Deadline::after(kMoment); !grace.passed(); sched_yield())
     if (const auto known = this->failure()) known->raise();
   failure.raise();
 }

@@ -54,11 +54,11 @@ const Member* RemotePeers::find_member(int link_rank) const {
 }
 
 std::vector<int> RemotePeers::node_ranks(const std::vector<int>& ranks) const {
-  std::vector<int> here;
-  if (is_any(ranks)) return here;
+  std::vector<int> local_ranks;
+  if (is_any(ranks)) return local_ranks;
   for (const int rank : ranks)
-    if (on_this_node(rank)) here.push_back(node_rank_[size_t(rank)]);
-  return here;
+    if (on_this_node(rank)) local_ranks.push_back(node_rank_[size_t(rank)]);
+  return local_ranks;
 }
 
 std::string RemotePeers::status(int rank) const {
@@ -174,9 +174,9 @@ void RemotePeers::hear(const Note& note) {
 
 // A question about another member asks this rank as that member's witness.
 void RemotePeers::answer(Note& note) const {
-  const int about = links_ == View::Links::sparse && note.member >= 0 && note.member < size() ? note.member : rank();
-  note.left = has_left(about);
-  if (about == rank()) {
+  const int subject = links_ == View::Links::sparse && note.member >= 0 && note.member < size() ? note.member : rank();
+  note.left = has_left(subject);
+  if (subject == rank()) {
     note.started = started(rank()).value_or(0);
     status(rank()).copy(note.status, sizeof note.status - 1);
     write_report(note);

@@ -103,14 +103,14 @@ bool RemotePeers::is_overdue(Deadline deadline) {
   const double now = Deadline::now();
   attended_.note(now);
   if (now < deadline.at()) return false;
-  for (const View::Observation& seen : observe_all())
-    if (seen.health.silence >= deadline.timeout() && !has_left(seen.member)) return true;
+  for (const View::Observation& observation : observe_all())
+    if (observation.health.silence >= deadline.timeout() && !has_left(observation.member)) return true;
   const uint32_t operation = *started(rank());
   const auto wants_round = [&](double time) { return round_.asked < time && time <= now; };
   // This comes first, so that all of the round's answers count below.
   const double asked = round_.asked;
   const bool was_round_over = deadline.extended(progressed_.get()).at() <= asked && is_round_over();
-  bool asks = operation != operations_ && wants_round(deadline.at());
+  bool must_ask = operation != operations_ && wants_round(deadline.at());
   {
     const std::lock_guard lock(mutex_);
     for (auto& [peer, report] : reports_) {
@@ -120,10 +120,10 @@ bool RemotePeers::is_overdue(Deadline deadline) {
       progressed_.note(message);
       const double late_at = deadline.extended(report.attended).at();
       if (report.asked >= late_at) return true;
-      asks |= wants_round(late_at);
+      must_ask |= wants_round(late_at);
     }
   }
-  if (asks || wants_round(deadline.extended(progressed_.get()).at())) begin_round();
+  if (must_ask || wants_round(deadline.extended(progressed_.get()).at())) begin_round();
   return was_round_over && deadline.extended(progressed_.get()).at() <= asked;
 }
 

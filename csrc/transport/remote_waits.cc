@@ -24,16 +24,16 @@ void RemotePeers::check(const std::vector<int>& awaited, const std::function<boo
   std::vector<int> sample;
   for (int i = 0; any && i < std::min(size(), kLooks); ++i) sample.push_back(next_ = (next_ + 1) % size());
   const std::vector<View::Observation> observations = observe(any ? sample : awaited);
-  const auto some = [&](bool (liveness::Health::*is)() const) {
+  const auto any_peer = [&](bool (liveness::Health::*is)() const) {
     return std::ranges::any_of(observations, is, &View::Observation::health);
   };
   View::Waiting wait{any ? sample : awaited, any, {}, observations};
-  wait.hears_job_majority = some(&liveness::Health::is_silent) && link_.hears_majority_beyond(size());
+  wait.hears_job_majority = any_peer(&liveness::Health::is_silent) && link_.hears_majority_beyond(size());
   wait.is_alone = any && is_alone();
   if (in_collective()) {
     const uint32_t operation = *started(rank());
     wait.collective = {operation, operation == operations_, false};
-    if (some(&liveness::Health::is_lost))
+    if (any_peer(&liveness::Health::is_lost))
       for (int peer = 0; peer < size(); ++peer) wait.collective->has_straggler |= is_behind(peer) && !has_left(peer);
   }
   std::unique_lock lock(mutex_);
@@ -59,9 +59,9 @@ std::vector<RemotePeers::View::Observation> RemotePeers::observe(const std::vect
   std::vector<View::Observation> all = observe_all();
   for (const int peer : awaited) {
     if (peer == rank()) continue;
-    auto seen = std::ranges::lower_bound(all, peer, {}, &View::Observation::member);
-    if (seen == all.end() || seen->member != peer) seen = all.insert(seen, {peer, {}});
-    seen->in_flight = !(seen->health.is_lost() || has_left(peer)) || is_coming(peer);
+    auto observation = std::ranges::lower_bound(all, peer, {}, &View::Observation::member);
+    if (observation == all.end() || observation->member != peer) observation = all.insert(observation, {peer, {}});
+    observation->in_flight = !(observation->health.is_lost() || has_left(peer)) || is_coming(peer);
   }
   return all;
 }
@@ -111,10 +111,10 @@ bool RemotePeers::is_coming(int rank) {
   if (const Coming coming = coming_(rank); coming != Coming::unknown) return coming == Coming::yes;
   const bool left_node = on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]);
   // The node knows at once that a rank has left, but only its note over the link comes behind its messages.
-  const bool will_tell = left_node && !has_failed() && !has_died(rank);
+  const bool will_notify = left_node && !has_failed() && !has_died(rank);
   const std::lock_guard lock(mutex_);
   if (left_node && !view_.has_left(rank)) {
-    if (will_tell) return true;
+    if (will_notify) return true;
     view_.handle(View::Answered{rank, View::Departure::left}, Deadline::now());
   }
   return view_.has_just_left(rank, Deadline::now());
@@ -158,8 +158,8 @@ void RemotePeers::lose_silent(int rank, double seconds) {
 }
 
 bool RemotePeers::is_behind(int rank) const {
-  const auto theirs = started(rank);
-  return theirs && int32_t(*started(this->rank()) - *theirs) > 0;
+  const auto peer_started = started(rank);
+  return peer_started && int32_t(*started(this->rank()) - *peer_started) > 0;
 }
 
 // Returns the ranks that have not reached the current collective or do not answer. The awaited rank may wait for them.
@@ -202,9 +202,9 @@ void RemotePeers::expire(const std::vector<int>& awaited) {
   const std::vector<int> late = behind(), &ranks = late.empty() ? awaited : late;
   // The neighbours of a late rank reach their deadlines about now too, and can name it.
   if (links_ == View::Links::sparse && late.empty() && in_collective())
-    for (const Deadline soon = Deadline::after(2 * timers::kAnswers); !soon.passed() && !failed();)
+    for (const Deadline grace = Deadline::after(2 * timers::kAnswers); !grace.passed() && !failed();)
       rest(timers::kAnswers / 30);
-  if (const std::vector<int> here = node_ranks(ranks); !here.empty()) node_->expire(here);
+  if (const std::vector<int> local_ranks = node_ranks(ranks); !local_ranks.empty()) node_->expire(local_ranks);
   Peers::expire(ranks);
 }
 

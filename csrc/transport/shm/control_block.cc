@@ -195,14 +195,15 @@ bool ControlBlock::yield_until(const std::function<bool()>& ready, double second
 
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline, bool shares) {
-  const double look = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
-  const double yielding = throttled_ ? kBackgroundSpin : group_ ? kSpin : look;
+  const double check_interval = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
+  const double yielding = throttled_ ? kBackgroundSpin : group_ ? kSpin : check_interval;
   if (shares && !sharers_ && !in_background() && yield_until(ready, yielding)) return;
-  const double seldom = std::clamp(sharers_ * kLookOfSharer, look, kLongestLook);
+  const double later_interval = std::clamp(sharers_ * kLookOfSharer, check_interval, kLongestLook);
   // The checks of ranks that began to wait together are staggered, and the first to find a death wakes all.
-  for (double rest = look + (seldom - look) * rank() / size(); !ready(); rest = seldom) {
+  for (double interval = check_interval + (later_interval - check_interval) * rank() / size(); !ready();
+       interval = later_interval) {
     const double left = deadline.left();
-    doze(ready, left > 0 ? std::min(rest, left) : rest);
+    doze(ready, left > 0 ? std::min(interval, left) : interval);
     if (ready()) return;
     // A neighbour may only be waiting for a rank of another node.
     Peers& all = group_ ? *group_ : *this;
@@ -237,12 +238,12 @@ void ControlBlock::check(const std::vector<int>& awaited, const std::function<bo
   if (!may_have_lost()) return Peers::check(awaited, ready);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank()) continue;
-    const char* how = has_left(peer) ? kLeft : end_of_process(peer);
-    if (!how && (!table_ || table_->stopped(peer)) && holds_up(peer, awaited) && is_past_patience(peer))
-      how = how_stopped(member(peer));
-    if (how && holds_up(peer, awaited) && !ready()) {
+    const char* reason = has_left(peer) ? kLeft : end_of_process(peer);
+    if (!reason && (!table_ || table_->stopped(peer)) && holds_up(peer, awaited) && is_past_patience(peer))
+      reason = how_stopped(member(peer));
+    if (reason && holds_up(peer, awaited) && !ready()) {
       if (const auto known = failure()) known->raise();
-      fail(end_of(peer, how));
+      fail(end_of(peer, reason));
     }
   }
   Peers::check(awaited, ready);
@@ -252,11 +253,11 @@ void ControlBlock::check_deaths(const std::function<bool()>& ready) {
   if (!may_have_lost()) return Peers::check({}, ready);
   for (int peer = 0; peer < size(); ++peer) {
     if (peer == rank() || has_left(peer)) continue;
-    const char* how = end_of_process(peer);
-    if (!how && is_past_patience(peer)) how = how_stopped(member(peer));
-    if (!how || has_left(peer) || ready()) continue;  // it may have left just before its process ended
+    const char* reason = end_of_process(peer);
+    if (!reason && is_past_patience(peer)) reason = how_stopped(member(peer));
+    if (!reason || has_left(peer) || ready()) continue;  // it may have left just before its process ended
     if (const auto known = failure()) known->raise();
-    fail(end_of(peer, how));
+    fail(end_of(peer, reason));
   }
   Peers::check({}, ready);
 }

@@ -33,16 +33,16 @@ bool read_process(pid_t pid, Bytes to, uint64_t from) {
 // Reads like read_process(), but avoids a slow case. The kernel's `rep movsb` takes three times as long on Zen 3 if the
 // destination's page offset is less than a cache line above the source's. Such copies go through a cached buffer.
 bool read_at_any_distance(pid_t pid, Bytes to, uint64_t from) {
-  constexpr size_t kPage = 4096, kStop = 128 << 10;
+  constexpr size_t kPage = 4096, kStagingBytes = 128 << 10;
   const auto distance = [from](const std::byte* at) { return (reinterpret_cast<uint64_t>(at) - from) % kPage; };
-  if (to.size() < kStop || distance(to.data()) == 0 || distance(to.data()) >= shm::kLine)
+  if (to.size() < kStagingBytes || distance(to.data()) == 0 || distance(to.data()) >= shm::kLine)
     return read_process(pid, to, from);
-  const auto room = std::make_unique_for_overwrite<std::byte[]>(kStop + kPage);
-  std::byte* const stop = room.get() + (kPage + kPage / 2 - distance(room.get())) % kPage;
-  for (size_t at = 0; at < to.size(); at += kStop) {
-    const size_t bytes = std::min(kStop, to.size() - at);
-    if (!read_process(pid, {stop, bytes}, from + at)) return false;
-    copy_into(to.data() + at, stop, bytes, Stores::streaming);
+  const auto storage = std::make_unique_for_overwrite<std::byte[]>(kStagingBytes + kPage);
+  std::byte* const staging = storage.get() + (kPage + kPage / 2 - distance(storage.get())) % kPage;
+  for (size_t at = 0; at < to.size(); at += kStagingBytes) {
+    const size_t bytes = std::min(kStagingBytes, to.size() - at);
+    if (!read_process(pid, {staging, bytes}, from + at)) return false;
+    copy_into(to.data() + at, staging, bytes, Stores::streaming);
   }
   return true;
 }

@@ -89,24 +89,24 @@ void ShmTransport::take_findings(Deadline deadline) {
 // Synchronizes with one peer by a flag each way.
 void ShmTransport::barrier_with(int peer, Deadline deadline) {
   shm::ProbeFlags& flags = probe_flags_[rank() == 0 ? peer : rank()];
-  std::atomic<uint32_t>& mine = rank() == 0 ? flags.there : flags.back;
+  std::atomic<uint32_t>& own_flag = rank() == 0 ? flags.there : flags.back;
   const std::atomic<uint32_t>& other = rank() == 0 ? flags.back : flags.there;
-  const uint32_t count = mine.load(std::memory_order_relaxed) + 1;
-  mine.store(count, std::memory_order_release);
+  const uint32_t count = own_flag.load(std::memory_order_relaxed) + 1;
+  own_flag.store(count, std::memory_order_release);
   control_.notify(peer);
   wait_until([&] { return int32_t(other.load(std::memory_order_acquire) - count) >= 0; }, peer, deadline);
 }
 
 // Returns the seconds taken to exchange kProbedBytes with the peer.
 double ShmTransport::exchange(int peer, Stores stores, size_t place, Deadline deadline) {
-  std::byte landed[4096];
+  std::byte received[4096];
   barrier_with(peer, deadline);
   const double begin = seconds();
   copy_into(bounce(rank(), place), reinterpret_cast<const std::byte*>(probed_array_.data()), kProbedBytes, stores);
   barrier_with(peer, deadline);
-  for (size_t at = 0; at < kProbedBytes; at += sizeof landed) {
-    copy_into(landed, bounce(peer, place) + at, sizeof landed, Stores::ordinary);
-    asm volatile("" : : "r"(landed) : "memory");  // This keeps the compiler from removing the copy.
+  for (size_t at = 0; at < kProbedBytes; at += sizeof received) {
+    copy_into(received, bounce(peer, place) + at, sizeof received, Stores::ordinary);
+    asm volatile("" : : "r"(received) : "memory");  // This keeps the compiler from removing the copy.
   }
   barrier_with(peer, deadline);
   return seconds() - begin;

@@ -40,11 +40,11 @@ std::string limit_to_raise(int resource, const char* name) {
 }  // namespace
 
 int open_descriptor(int pid, int fd) {
-  int mine = open(concat("/proc/", pid, "/fd/", fd).c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
+  int own_fd = open(concat("/proc/", pid, "/fd/", fd).c_str(), O_RDWR | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
   const int reason = errno;
-  if (mine < 0) mine = copy_descriptor(pid, fd);
+  if (own_fd < 0) own_fd = copy_descriptor(pid, fd);
   errno = reason;
-  return mine;
+  return own_fd;
 }
 
 std::shared_ptr<Segment> Segment::map(int fd, size_t bytes) {
@@ -86,18 +86,18 @@ std::shared_ptr<Segment> Segment::create(size_t bytes) {
 
 std::shared_ptr<Segment> Segment::open(int pid, int fd, size_t bytes) {
   const std::string path = concat("/proc/", pid, "/fd/", fd);
-  const int mine = open_descriptor(pid, fd), reason = errno;
+  const int own_fd = open_descriptor(pid, fd), reason = errno;
   PYCOLL_CHECK_AS(
-      TransportError, mine >= 0, "shared memory: opening ", path, " of a peer failed: ", std::strerror(reason),
+      TransportError, own_fd >= 0, "shared memory: opening ", path, " of a peer failed: ", std::strerror(reason),
       " (ranks that share memory must be dumpable, run as one user, and be allowed to read each other's /proc; "
       "leave the transport at auto, and change credentials before init)");
-  struct stat facts;
-  if (fstat(mine, &facts) != 0 || size_t(facts.st_size) != bytes) {
-    close(mine);
+  struct stat status;
+  if (fstat(own_fd, &status) != 0 || size_t(status.st_size) != bytes) {
+    close(own_fd);
     throw TransportError(
         concat("shared memory: ", path, " is not the segment of ", bytes, " bytes that was announced"));
   }
-  return map(mine, bytes);
+  return map(own_fd, bytes);
 }
 
 // Opening /proc/PID/fd takes ptrace read access: CAP_SYS_PTRACE, or else a dumpable target with the caller's user,

@@ -83,15 +83,15 @@ std::vector<int> ShmTransport::late(Arrivals arrivals) const {
   int last = trace::kNobody;
   for (int peer = 0; peer < size(); ++peer) {
     const std::atomic<uint32_t>& arrived = arrivals[peer].barrier;
-    int looks = 0;
+    int polls = 0;
     const auto ready = [&] {
       if (arrived.load(std::memory_order_acquire) == barrier) return true;
-      if (++looks > kFreeLooks) run_progress_hook();
-      if (looks == kShownLooks && size() > 2) own.waits.store(true, std::memory_order_relaxed);
+      if (++polls > kFreeLooks) run_progress_hook();
+      if (polls == kShownLooks && size() > 2) own.waits.store(true, std::memory_order_relaxed);
       return false;
     };
     control_.wait_for(ready, [&] { return late(arrivals); }, deadline);
-    if (looks) last = peer;
+    if (polls) last = peer;
   }
   if (size() > 2 && own.waits.load(std::memory_order_relaxed)) last = last_of(arrivals, last, size());
   last_to_come_ = last == trace::kNobody ? last : control_.world_rank(last);
@@ -146,10 +146,10 @@ bool ShmTransport::first_barrier(Deadline deadline, const std::function<void()>&
 [[gnu::noinline]] void ShmTransport::barrier_of_many(Arrivals arrivals, Deadline deadline) {
   trace::Phases* const phases = trace::Phases::current;
   if (phases) phases->begin_wait(trace::kNobody);
-  int looks = 0;
+  int polls = 0;
   const auto ready = [&] {
     if (tree_.is_released(barriers_)) return true;
-    if (crowded_ || ++looks > kFreeLooks) run_progress_hook();
+    if (crowded_ || ++polls > kFreeLooks) run_progress_hook();
     return false;
   };
   control_.wait_for(ready, [&] { return late(arrivals); }, deadline);

@@ -14,8 +14,8 @@ namespace pycoll::shm {
 namespace {
 
 uint64_t inode_of_pipe(int fd) {
-  struct stat facts;
-  return fstat(fd, &facts) == 0 && S_ISFIFO(facts.st_mode) ? facts.st_ino : 0;
+  struct stat status;
+  return fstat(fd, &status) == 0 && S_ISFIFO(status.st_mode) ? status.st_ino : 0;
 }
 
 }  // namespace

@@ -70,10 +70,10 @@ void Outgoing::discard() {
 void Outgoing::spread(size_t streams) {
   spread_ = std::min(streams, streams_.size());
   turn_ = 0;
-  const size_t alone = compresses_ && limits_compressed_ ? kUnsentCompressed : 0;
+  const size_t single_stream_limit = compresses_ && limits_compressed_ ? kUnsentCompressed : 0;
   for (const auto& stream : streams_) {
     stream->chunk = spread_ > 1 ? Flows::kChunk : Frame::kMost;
-    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : alone);
+    if (stream->connection) stream->connection->limit_unsent(spread_ > 1 ? 4 * Flows::kChunk : single_stream_limit);
   }
 }
 
@@ -109,19 +109,19 @@ Progress Outgoing::progress() const {
 // Each stream gets only what it can send soon, so that others can take the rest. A much slower one is paused, for
 // longer each time, since a short message would be delayed in it.
 void Outgoing::share() {
-  double all = 0, made = 0;
+  double all = 0, connected = 0;
   for (const auto& stream : streams_) {
     stream->speed = stream->progress().speed;
     all += stream->speed;
-    made += stream->speed > 0;
+    connected += stream->speed > 0;
   }
   for (const auto& stream : streams_) {
-    const size_t soon = stream->speed > 0 ? size_t(stream->speed * kSoon) : kUnknown / streams_.size();
-    stream->chunk = std::clamp(soon, kLeast, kMostShared);
-    if (stream->connection) stream->connection->limit_unsent(std::max(soon, kLeast));
+    const size_t budget = stream->speed > 0 ? size_t(stream->speed * kSoon) : kUnknown / streams_.size();
+    stream->chunk = std::clamp(budget, kLeast, kMostShared);
+    if (stream->connection) stream->connection->limit_unsent(std::max(budget, kLeast));
     if (stream->pause > 0) {
       --stream->pause;
-    } else if (stream->speed > 0 && stream->speed * made < kSlow * all) {
+    } else if (stream->speed > 0 && stream->speed * connected < kSlow * all) {
       stream->pause = stream->next_pause;
       stream->next_pause = std::min(2 * stream->next_pause, kLongestPause);
     } else {
@@ -324,17 +324,17 @@ bool Outgoing::write(Stream& stream) {
   }
   const bool is_lent = lends_ && !stream.copy && stream.compressed.empty();
   const auto memory = is_lent ? Connection::Memory::lent : Connection::Memory::transient;
-  std::optional<size_t> put;
+  std::optional<size_t> accepted;
   const double began = meter_ ? Deadline::now() : 0;
   try {
-    put = stream.connection->write(std::span(from).first(parts), memory);
+    accepted = stream.connection->write(std::span(from).first(parts), memory);
   } catch (const Socket::Broken& error) {
     return lose(error.what());
   }
-  if (!put) return stream.writable = false;
-  if (meter_) meter_->give(*put, round_trip_, began);
-  stream.given += *put;
-  stream.written += *put;
+  if (!accepted) return stream.writable = false;
+  if (meter_) meter_->give(*accepted, round_trip_, began);
+  stream.given += *accepted;
+  stream.written += *accepted;
   size_t whole = 0;
   for (; whole < stream.chunks && stream.written >= sizeof(Frame) + stream.batch[whole].bytes.size(); ++whole) {
     stream.written -= sizeof(Frame) + stream.batch[whole].bytes.size();

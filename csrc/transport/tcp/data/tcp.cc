@@ -135,11 +135,11 @@ void TcpTransport::release_headers() {
 
 Transport::Ticket TcpTransport::post_recv(int peer, Bytes bytes, Traffic traffic) {
   tcp::Incoming& incoming = channel(peer, traffic).incoming;
-  const bool soon = bytes.size() <= kAsked;
-  const Ticket ticket = new_ticket(peer, soon ? &incoming : nullptr);
+  const bool is_short = bytes.size() <= kAsked;
+  const Ticket ticket = new_ticket(peer, is_short ? &incoming : nullptr);
   incoming.want(bytes, transfers_[ticket].done, tag_of(traffic));
   incoming.read();
-  if (soon && traffic == Traffic::p2p && !transfers_[ticket].done) incoming.delay_acknowledgements();
+  if (is_short && traffic == Traffic::p2p && !transfers_[ticket].done) incoming.delay_acknowledgements();
   return ticket;
 }
 
@@ -232,7 +232,7 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
   release_headers();
   if (ready()) return;
   spin_.begin();
-  double looked = Deadline::now();
+  double last_check = Deadline::now();
   for (bool sleeps = expects_long_wait(peer);;) {
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, true);
     run_progress_hook();
@@ -249,8 +249,8 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
       for (const auto& channel : channels_)
         if (channel) channel->outgoing.write();  // This resends late chunks over another connection.
     }
-    if (news_ || now - looked >= look_) {
-      looked = now;
+    if (news_ || now - last_check >= look_) {
+      last_check = now;
       look_around(ready, peer, deadline);
       if (ready()) return;
     }
@@ -280,10 +280,11 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
   peers_.poll_long_wait();
   if (peer != kAnySource) {
     for (const Traffic traffic : {Traffic::collective, Traffic::p2p}) {
-      const Channel& of = channel(peer, traffic);
-      const char* const why = of.incoming.broken() ? "it ended within a message" : of.outgoing.broken();
+      const Channel& peer_channel = channel(peer, traffic);
+      const char* const why =
+          peer_channel.incoming.broken() ? "it ended within a message" : peer_channel.outgoing.broken();
       if (!why) continue;
-      for (const Deadline moment = Deadline::after(kLastNews + 2 * round_trip_); !moment.passed() && !ready();) {
+      for (const Deadline grace = Deadline::after(kLastNews + 2 * round_trip_); !grace.passed() && !ready();) {
         poll(kLastNews / 4);
         peers_.check({peer}, ready);
       }

@@ -36,8 +36,8 @@ Acceptor::Acceptor(const std::vector<std::string>& hosts, int rank, Parts link)
 }
 
 void Acceptor::handle(uint64_t epoll_name) {
-  const uint32_t which = uint32_t(epoll_name);
-  epoll_name - which == kListener ? accept(listeners_[which]) : greet(int(which));
+  const uint32_t index = uint32_t(epoll_name);
+  epoll_name - index == kListener ? accept(listeners_[index]) : greet(int(index));
 }
 
 void Acceptor::expire_visitors() {
@@ -98,10 +98,10 @@ void Acceptor::admit_or_refuse(Visitor visitor) {
 // A caller that merely hung up is not recorded, since ranks cancel dials when both ends have dialled.
 void Acceptor::note_refusal(const Visitor& visitor) {
   const Tls& tls = *visitor.socket.tls();
-  const Tls::Failure why =
+  const Tls::Failure failure =
       visitor.has_greeted() ? Tls::Failure{"no rank", "it is not the rank that it says it is"} : tls.failure();
-  if (why.reason.empty() || refusals_.size() == kMostRefusals) return;
-  refusals_.push_back({visitor.address, why.reason, why.sentence, tls.peer().certificate});
+  if (failure.reason.empty() || refusals_.size() == kMostRefusals) return;
+  refusals_.push_back({visitor.address, failure.reason, failure.sentence, tls.peer().certificate});
 }
 
 std::vector<Acceptor::Refusal> Acceptor::take_refusals() {

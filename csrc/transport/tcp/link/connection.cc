@@ -21,9 +21,9 @@ std::optional<size_t> Connection::write(std::span<const iovec> from, Memory memo
   if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::Broken{failed_ ? ECONNRESET : EPIPE};
   try {
     if (is_writable()) {
-      const std::optional<size_t> put = socket_.write(from);
-      if (put) keep(from, *put, memory);
-      return put;
+      const std::optional<size_t> accepted = socket_.write(from);
+      if (accepted) keep(from, *accepted, memory);
+      return accepted;
     }
   } catch (const Socket::Broken& broken) {
     note_break(broken.error);
@@ -387,9 +387,9 @@ void Connection::replay() {
     while (written_ < sent_.end()) {
       const ConstBytes piece = sent_.from(written_);
       const iovec from[] = {{const_cast<std::byte*>(piece.data()), piece.size()}};
-      const std::optional<size_t> put = socket_.write(from);
-      if (!put) return;
-      written_ += *put;
+      const std::optional<size_t> accepted = socket_.write(from);
+      if (!accepted) return;
+      written_ += *accepted;
     }
   } catch (const Socket::Broken& broken) {
     return note_break(broken.error);

@@ -194,12 +194,12 @@ void Connections::tend(Key key, bool ending) {
 void Connections::report_status(Key key, Entry& entry) {
   using Status = liveness::SocketStatus;
   const State state = entry.connection->state();
-  const Connection::Break how = entry.connection->last_break();
+  const Connection::Break last_break = entry.connection->last_break();
   Status status = Status::none;
   if ((state == State::open || state == State::replaying) && !reconnect_.needs_socket(key)) status = Status::open;
   if (status == Status::open) peers_[key.rank].routes.note_open();
-  if (how == Connection::Break::reset) status = Status::reset;
-  if (how == Connection::Break::closed) status = entry.is_direct ? Status::closed : Status::proxy_closed;
+  if (last_break == Connection::Break::reset) status = Status::reset;
+  if (last_break == Connection::Break::closed) status = entry.is_direct ? Status::closed : Status::proxy_closed;
   if (parked_at(key.rank)) status = Status::parked;
   if (std::exchange(entry.status, status) != status)
     owner_.note(liveness::Detector::SocketChanged{key, status, peers_[key.rank].path.round_trip});

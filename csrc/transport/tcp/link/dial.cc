@@ -103,7 +103,7 @@ void Dial::fail(int error) {
 }
 
 std::string Dial::trouble() const {
-  const auto words = [this]() -> std::string {
+  const auto explanation = [this]() -> std::string {
     switch (why_) {
       case Why::refused: return "Connection refused, as when the address is another machine's or a firewall rejects it";
       case Why::unanswered: return "no answer, as when a firewall drops packets or the address is wrong";
@@ -117,7 +117,7 @@ std::string Dial::trouble() const {
                                                          : "");
     }
   };
-  return concat(route_.to.text(), ": ", refusal_.empty() ? words() : refusal_);
+  return concat(route_.to.text(), ": ", refusal_.empty() ? explanation() : refusal_);
 }
 
 }  // namespace pycoll::tcp

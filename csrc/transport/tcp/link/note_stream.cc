@@ -32,14 +32,14 @@ void NoteStream::queue(const Word& word, const Note* note) {
 void NoteStream::write() {
   while (!out_.empty()) {
     const iovec from[] = {{out_.data(), out_.size()}};
-    std::optional<size_t> put;
+    std::optional<size_t> accepted;
     try {
-      put = connection_->write(from);
+      accepted = connection_->write(from);
     } catch (const Socket::Broken&) {
       return out_.clear();
     }
-    if (!put) return;
-    out_.erase(out_.begin(), out_.begin() + ptrdiff_t(*put));
+    if (!accepted) return;
+    out_.erase(out_.begin(), out_.begin() + ptrdiff_t(*accepted));
   }
 }
 

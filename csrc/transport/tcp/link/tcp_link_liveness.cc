@@ -38,9 +38,10 @@ void TcpLink::take_samples(double now) {
   double moved = 0;
   for (const auto& [peer, samples] : samples_) {
     moved = std::max(moved, samples.moved);
-    const bool is_life = now - samples.moved < kLongestGap && (samples.is_blind || !notes_.at(peer).has_mark_arrived());
-    if (is_life || samples.delayed_until > now)
-      detector_.handle(Detector::Sampled{peer, samples.delayed_until - now, is_life ? samples.moved : 0}, now);
+    const bool shows_liveness =
+        now - samples.moved < kLongestGap && (samples.is_blind || !notes_.at(peer).has_mark_arrived());
+    if (shows_liveness || samples.delayed_until > now)
+      detector_.handle(Detector::Sampled{peer, samples.delayed_until - now, shows_liveness ? samples.moved : 0}, now);
   }
   detect(liveness::Tick{});
   if (moved - moved_ > kLongestGap) moving_since_ = moved;
@@ -88,17 +89,17 @@ void TcpLink::send_heartbeat(const Detector::Action& action) {
     using Kind = tcp::Word::Kind;
     return send_by_relay(action.rank, connections_.is_handshake_slow(action.rank) ? Kind::handshake_ping : Kind::ping);
   }
-  tcp::Hello alive;
-  alive.purpose = tcp::Hello::Purpose::alive;
-  alive.asks = action.kind == Detector::Action::Kind::ping;
-  alive.detail = uint32_t(std::min(std::ceil(1e3 * action.waited), 4e9));
+  tcp::Hello heartbeat;
+  heartbeat.purpose = tcp::Hello::Purpose::alive;
+  heartbeat.asks = action.kind == Detector::Action::Kind::ping;
+  heartbeat.detail = uint32_t(std::min(std::ceil(1e3 * action.waited), 4e9));
   if (action.via == Detector::Via::tcp) {
     tcp::NoteStream& notes = notes_.at(action.rank);
-    notes.send({tcp::Word::Kind::heartbeat, alive.detail, alive.asks});
-    if (alive.asks && action.waited == 0) notes.mark();
+    notes.send({tcp::Word::Kind::heartbeat, heartbeat.detail, heartbeat.asks});
+    if (heartbeat.asks && action.waited == 0) notes.mark();
   } else if (const tcp::Routes& routes = connections_.routes(action.rank);
              routes.has_place() && routes.place().prefix.empty()) {
-    datagrams_.send(routes.best(), authenticator_.sign(alive, action.rank));
+    datagrams_.send(routes.best(), authenticator_.sign(heartbeat, action.rank));
   }
   connections_.wake_by(detector_.next_deadline());
 }

@@ -44,10 +44,10 @@ void TcpLink::run() {
 void TcpLink::handle(const epoll_event& event) {
   const uint64_t name = event.data.u64;
   if (name & tcp::Connections::kName) return connections_.handle(name, event.events);
-  const uint32_t which = uint32_t(name);
-  switch (name - which) {
+  const uint32_t index = uint32_t(name);
+  switch (name - index) {
     case kWake: return connections_.signal().quiet();
-    case kDatagrams: return hear_datagrams(which);
+    case kDatagrams: return hear_datagrams(index);
     default: return acceptor_.handle(name);
   }
 }

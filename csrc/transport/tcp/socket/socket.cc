@@ -176,26 +176,26 @@ size_t Socket::segment_bytes() const {
 }
 
 std::pair<int, int> Socket::unanswered_attempts() const {
-  const tcp_info now = info(fd());
-  return {now.tcpi_retransmits, now.tcpi_probes};
+  const tcp_info stats = info(fd());
+  return {stats.tcpi_retransmits, stats.tcpi_probes};
 }
 
 // gVisor has only the smoothed round trip, which queues and delayed acknowledgements lengthen. Without even that, the
 // time that connect() took remains.
 double Socket::round_trip() const {
   if (!descriptor_) return 0;
-  const tcp_info now = info(fd());
-  if (now.tcpi_min_rtt) return now.tcpi_min_rtt == ~0u ? 0 : now.tcpi_min_rtt * 1e-6;
-  const double smoothed = now.tcpi_rtt * 1e-6, least = descriptor_->round_trip;
+  const tcp_info stats = info(fd());
+  if (stats.tcpi_min_rtt) return stats.tcpi_min_rtt == ~0u ? 0 : stats.tcpi_min_rtt * 1e-6;
+  const double smoothed = stats.tcpi_rtt * 1e-6, least = descriptor_->round_trip;
   if (smoothed > 0 && (least == 0 || smoothed < least)) descriptor_->round_trip = smoothed;
   return descriptor_->round_trip;
 }
 
 double Socket::patience() const {  // RFC 6298
-  const tcp_info now = info(fd());
-  const double seconds = (now.tcpi_rtt + 4 * now.tcpi_rttvar) * 1e-6;
+  const tcp_info stats = info(fd());
+  const double seconds = (stats.tcpi_rtt + 4 * stats.tcpi_rttvar) * 1e-6;
   // While acknowledgements arrive and report no loss, data is only queued, and a second copy would queue behind it.
-  const bool is_flowing = now.tcpi_sacked == 0 && now.tcpi_lost == 0 && now.tcpi_last_ack_recv * 1e-3 < seconds;
+  const bool is_flowing = stats.tcpi_sacked == 0 && stats.tcpi_lost == 0 && stats.tcpi_last_ack_recv * 1e-3 < seconds;
   return is_flowing ? 8 * seconds : seconds;
 }
 
@@ -236,14 +236,14 @@ double Socket::stalled() const {
 }
 
 Progress Socket::progress() const {
-  const tcp_info now = info(fd());
-  const double round_trip = now.tcpi_rtt * 1e-6, window = double(now.tcpi_snd_cwnd) * now.tcpi_snd_mss;
-  return {now.tcpi_bytes_acked,
-          now.tcpi_total_retrans,
-          now.tcpi_busy_time * 1e-6,
+  const tcp_info stats = info(fd());
+  const double round_trip = stats.tcpi_rtt * 1e-6, window = double(stats.tcpi_snd_cwnd) * stats.tcpi_snd_mss;
+  return {stats.tcpi_bytes_acked,
+          stats.tcpi_total_retrans,
+          stats.tcpi_busy_time * 1e-6,
           round_trip,
-          round_trip > 0 ? std::min(window / round_trip, double(now.tcpi_pacing_rate)) : 0,
-          double(now.tcpi_delivery_rate)};
+          round_trip > 0 ? std::min(window / round_trip, double(stats.tcpi_pacing_rate)) : 0,
+          double(stats.tcpi_delivery_rate)};
 }
 
 constexpr char kBbr[] = "bbr";

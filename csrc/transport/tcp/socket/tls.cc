@@ -100,20 +100,20 @@ class RecordCutter {
 const openssl::BioMethod* Tls::bio_method() {
   static const openssl::BioMethod* const method = [] {
     const openssl::Library& ssl = openssl::library();
-    openssl::BioMethod* const made = ssl.BIO_meth_new(kSourceAndSink, "pycoll");
-    ssl.BIO_meth_set_write(made, [](openssl::Bio* bio, const char* from, int bytes) noexcept {
+    openssl::BioMethod* const created = ssl.BIO_meth_new(kSourceAndSink, "pycoll");
+    ssl.BIO_meth_set_write(created, [](openssl::Bio* bio, const char* from, int bytes) noexcept {
       std::vector<char>& out = static_cast<Tls*>(openssl::library().BIO_get_data(bio))->out_;
       out.insert(out.end(), from, from + bytes);
       return bytes;
     });
-    ssl.BIO_meth_set_read(made, [](openssl::Bio* bio, char* to, int bytes) noexcept {
+    ssl.BIO_meth_set_read(created, [](openssl::Bio* bio, char* to, int bytes) noexcept {
       const int got = static_cast<Tls*>(openssl::library().BIO_get_data(bio))->pull(to, bytes);
       if (got < 0) openssl::library().BIO_set_flags(bio, kRetryRead);
       return got;
     });
-    ssl.BIO_meth_set_ctrl(made,
+    ssl.BIO_meth_set_ctrl(created,
                           [](openssl::Bio*, int command, long, void*) noexcept { return long(command == kFlush); });
-    return made;
+    return created;
   }();
   return method;
 }
@@ -182,25 +182,25 @@ std::optional<size_t> Tls::write(std::span<const iovec> from) {
 }
 
 void Tls::encrypt(ConstBytes bytes) {
-  size_t put = 0;
+  size_t written = 0;
   if (++records_ % kRecordsOfKey == 0 && !ssl_.SSL_key_update(session_, 0)) return fail();
-  if (!ssl_.SSL_write_ex(session_, bytes.data(), bytes.size(), &put)) return fail();
-  unsent_.push_back({taken_ + out_.size() - flushed_, encrypted_ += put});
+  if (!ssl_.SSL_write_ex(session_, bytes.data(), bytes.size(), &written)) return fail();
+  unsent_.push_back({taken_ + out_.size() - flushed_, encrypted_ += written});
 }
 
 // Sends the pending records, and returns true if the kernel has accepted all.
 bool Tls::flush() {
   if (out_.empty()) return true;
-  const ssize_t put = send(fd_, out_.data() + flushed_, out_.size() - flushed_, MSG_DONTWAIT | MSG_NOSIGNAL);
-  if (put < 0 && errno != EAGAIN && errno != EINTR) error_ = errno;
-  if (put < 0) return false;
-  taken_ += uint64_t(put);
+  const ssize_t written = send(fd_, out_.data() + flushed_, out_.size() - flushed_, MSG_DONTWAIT | MSG_NOSIGNAL);
+  if (written < 0 && errno != EAGAIN && errno != EINTR) error_ = errno;
+  if (written < 0) return false;
+  taken_ += uint64_t(written);
   for (; !unsent_.empty() && unsent_.front().encrypted <= taken_; unsent_.pop_front()) {
     sent_ = unsent_.front().plain;
     unanswered_.push_back(unsent_.front());
   }
   if (unanswered_.size() > kMostUnanswered) unanswered();
-  if ((flushed_ += size_t(put)) < out_.size()) return false;
+  if ((flushed_ += size_t(written)) < out_.size()) return false;
   out_.clear();
   flushed_ = 0;
   return true;

@@ -119,10 +119,10 @@ void trust(openssl::Store* store, const Certificates& certificates) {
 std::shared_ptr<openssl::Context> new_context() {
   const openssl::Library& ssl = openssl::library();
   ssl.ERR_clear_error();
-  const std::shared_ptr<openssl::Context> made(ssl.SSL_CTX_new(ssl.TLS_method()), [](openssl::Context* last) {
+  const std::shared_ptr<openssl::Context> created(ssl.SSL_CTX_new(ssl.TLS_method()), [](openssl::Context* last) {
     if (const openssl::Use freeing; freeing) openssl::library().SSL_CTX_free(last);
   });
-  openssl::Context* const context = made.get();
+  openssl::Context* const context = created.get();
   want_taken(context && ssl.SSL_CTX_ctrl(context, kSetLeastVersion, kTls13, nullptr) &&
                  ssl.SSL_CTX_set_ciphersuites(context, kSuites) && ssl.SSL_CTX_set_num_tickets(context, 0),
              "TLS 1.3");
@@ -133,7 +133,7 @@ std::shared_ptr<openssl::Context> new_context() {
   ssl.SSL_CTX_set_verify(context, kVerifyPeer | kWantCertificate, note_certificate);
   ssl.SSL_CTX_ctrl(context, kSetMostChainBytes, kChainBytes, nullptr);
   ssl.SSL_CTX_set_psk_server_callback(context, find_key);
-  return made;
+  return created;
 }
 
 }  // namespace
@@ -174,8 +174,8 @@ void TlsContext::load(const Credentials& credentials) {
   const openssl::Library& ssl = openssl::library();
   const openssl::Use use;
   if (!use) return;
-  const std::shared_ptr<openssl::Context> made = new_context();
-  openssl::Context* const context = made.get();
+  const std::shared_ptr<openssl::Context> created = new_context();
+  openssl::Context* const context = created.get();
   const auto chain = parse_certificates(credentials.certificates.chain);
   want_taken(!chain.empty() && ssl.SSL_CTX_use_certificate(context, chain[0].get()), "the certificate");
   for (size_t i = 1; i < chain.size(); ++i)
@@ -186,7 +186,7 @@ void TlsContext::load(const Credentials& credentials) {
   trust(ssl.SSL_CTX_get_cert_store(context), credentials.certificates);
   ssl.ERR_clear_error();  // Python's ssl shares this thread's errors.
   const std::lock_guard lock(mutex_);
-  context_ = made;
+  context_ = created;
 }
 
 openssl::Ssl* TlsContext::new_session() const {
