@@ -28,7 +28,7 @@ struct LastArrival {
   }
 };
 
-// The header that a rank sends to every other rank. See docs/wire.md.
+// The header that a rank sends to every other rank. See docs/internals/wire.md.
 struct Handshake {
   Signature signature;
   uint32_t bytes;         // the input's length, if it is sent
@@ -68,7 +68,7 @@ class DoublingHandshake {
 
  private:
   // The header of one round, which covers its sender and all ranks whose headers the sender has received. See
-  // docs/wire.md.
+  // docs/internals/wire.md.
   struct RoundHeader {
     Signature signature;
     uint32_t bytes;         // the length of their sum; 0 if their signatures differ

@@ -1,4 +1,4 @@
-// The header in front of every payload. docs/wire.md says what each byte means.
+// The header in front of every payload. docs/internals/wire.md says what each byte means.
 #pragma once
 #include <cstdint>
 

@@ -1,5 +1,5 @@
 // Where init() has found only a lower bound of a distant link's rate, a group learns it from its own calls, and its
-// ranks agree on it now and then. See docs/algorithms.md.
+// ranks agree on it now and then. See docs/reference/algorithms.md.
 //
 // That rate depends on timing, so it decides nothing that changes a result.
 #pragma once

@@ -43,7 +43,7 @@ struct Failure {
   }
 };
 
-// A Failure in fixed-size form, for messages and shared memory. Longer texts are truncated. See docs/wire.md.
+// A Failure in fixed-size form, for messages and shared memory. Longer texts are truncated. See docs/internals/wire.md.
 struct FailureRecord {
   uint32_t kind;
   int32_t rank;

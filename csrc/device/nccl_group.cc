@@ -233,7 +233,7 @@ std::string NcclGroup::sentence_of(Result result) const {
   return concat("NCCL says \"", nccl_->get_error_string(result), "\"", more && *more ? ": " : "", more ? more : "");
 }
 
-void NcclGroup::look() {
+void NcclGroup::check_health() {
   const Result now = state();
   if (now == Result::success || now == Result::in_progress) return;
   if (!failing_) failing_ = Deadline::after(kDying);

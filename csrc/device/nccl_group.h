@@ -39,7 +39,7 @@ class NcclGroup final : public DeviceWait {
   // Ends the device's waits after a failure.
   void abandon();
 
-  void look() override;
+  void check_health() override;
   void abort() override;
 
  private:

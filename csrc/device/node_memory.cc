@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <atomic>
 #include <list>
+#include <utility>
 
 #include "core/device_stream.h"
 #include "core/error.h"
@@ -249,7 +250,7 @@ void NodeMemories::clear() {
 }
 
 // In a graph, only the kernel knows the deadline.
-void NodeMemories::look() {
+void NodeMemories::check_health() {
   const std::lock_guard lock(mutex_);
   for (const auto& [devices, memory] : all_)
     PYCOLL_CHECK_AS(Timeout, !memory->gave_up(),

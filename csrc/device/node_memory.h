@@ -72,7 +72,7 @@ class NodeMemories final : public DeviceWait {
   NodeMemory* first();
   // Frees all memories. No kernel of this rank may still run.
   void clear();
-  void look() override;
+  void check_health() override;
   void abort() override;
 
  private:

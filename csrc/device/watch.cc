@@ -104,7 +104,7 @@ void DeviceWatch::query_device() try {
     const bool open = reached_ < recorded, staying = staying_;
     lock.unlock();
     const bool done = !open || end_->reached();
-    if (open || staying) wait_.look();  // A kernel that has given up is done, too.
+    if (open || staying) wait_.check_health();  // A kernel that has given up is done, too.
     lock.lock();
     if (done) reached_ = std::max(reached_, recorded);
     if (recorded == recorded_) answered_ = query;

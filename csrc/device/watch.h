@@ -21,7 +21,7 @@ class DeviceWait {
  public:
   virtual ~DeviceWait() = default;
   // Raises the wait's error, if there is one. It may block.
-  virtual void look() {}
+  virtual void check_health() {}
   // Ends all waits of this rank's devices.
   virtual void abort() = 0;
 };

@@ -47,11 +47,11 @@ struct UnsignedOf<8> {
 // The lane type of V, and the type of its bits as unsigned lanes. vector.h adds the vectors.
 template <class V>
 struct Shape {
-  using Traffic = V;
+  using Lane = V;
   using Bits = typename UnsignedOf<sizeof(V)>::type;
 };
 template <class V>
-using LaneOf = typename Shape<V>::Traffic;
+using LaneOf = typename Shape<V>::Lane;
 template <class V>
 using BitsOf = typename Shape<V>::Bits;
 template <class V>

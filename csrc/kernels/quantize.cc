@@ -42,24 +42,25 @@ size_t quantized_bytes(Grid grid, uint32_t block, size_t count) {
   return scale_bytes(block, count) + (count * kBits[int(grid)] + 7) / 8;
 }
 
-void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
+void quantize(const Quantizer& quantizer, const float* in, float* residual, size_t count, std::byte* payload,
               const FeedbackRule& rule) {
-  assert(is_block(how.block));
+  assert(is_block(quantizer.block));
   if (count == 0) return;  // payload may be null
-  const size_t scales = (count + how.block - 1) / how.block * 4, padded = scale_bytes(how.block, count);
+  const size_t scales = (count + quantizer.block - 1) / quantizer.block * 4,
+               padded = scale_bytes(quantizer.block, count);
   std::memset(payload + scales, 0, padded - scales);
-  const auto body = pick(&Tables::quantize).quantize[int(how.grid)];
+  const auto body = pick(&Tables::quantize).quantize[int(quantizer.grid)];
   for_slices_to_encode(
       in, residual, count,
       [&](Range slice) {
         const size_t at = slice.begin;
-        const auto to = bytes_of(how.grid, how.block, payload, count, slice);
-        Quantizer of_slice = how;
+        const auto to = bytes_of(quantizer.grid, quantizer.block, payload, count, slice);
+        Quantizer of_slice = quantizer;
         of_slice.index += at;
         body({of_slice, in + at, residual ? residual + at : nullptr, slice.count, to[0].data(), to[1].data(), rule});
       },
       [&](Range zeros) {
-        for (const Bytes to : bytes_of(how.grid, how.block, payload, count, zeros))
+        for (const Bytes to : bytes_of(quantizer.grid, quantizer.block, payload, count, zeros))
           std::memset(to.data(), 0, to.size());
       });
 }

@@ -49,7 +49,7 @@ size_t scale_bytes(uint32_t block, size_t count);
 size_t quantized_bytes(Grid grid, uint32_t block, size_t count);
 // Quantizes in, or in + residual where there is one; residual becomes what is lost, (in + residual) - decoded.
 // The rule's bound is applied to the residual first.
-void quantize(const Quantizer& how, const float* in, float* residual, size_t count, std::byte* payload,
+void quantize(const Quantizer& quantizer, const float* in, float* residual, size_t count, std::byte* payload,
               const FeedbackRule& rule = {});
 // These decode, or test for zeros, a range of the payload's `count` elements that begins at a block. `out` holds only
 // that range.

@@ -23,7 +23,7 @@ void Agreement::begin(Network& network) {
   post(network);
 }
 
-void Agreement::hear(Network& network, int from, LetterKind kind, const std::string& bytes, double now) {
+void Agreement::on_received(Network& network, int from, LetterKind kind, const std::string& bytes, double now) {
   waiting_.note_arrival(from);
   // An answer that still called the sender silent would make a rank that has just woken up go on without this one.
   if (Sight& sight = sights_[size_t(from)]; sight.silent && !consensus_.members())
@@ -31,10 +31,10 @@ void Agreement::hear(Network& network, int from, LetterKind kind, const std::str
       sight = {};
       report(now);
     }
-  if (kind == LetterKind::consensus) consensus_.hear(from, decode(bytes, size()));
+  if (kind == LetterKind::consensus) consensus_.on_received(from, decode(bytes, size()));
   if (kind != LetterKind::gossip || !gossip_) return;
   senders_.insert(from);
-  gossip_->hear(from, bytes, consensus_);
+  gossip_->on_received(from, bytes, consensus_);
   waiting_.note_arrivals(gossip_->came());
 }
 
@@ -63,7 +63,7 @@ bool Agreement::post(Network& network) {
   return false;
 }
 
-void Agreement::look(Network& network, double now) {
+void Agreement::update(Network& network, double now) {
   if (gossip_) find_detours(network, now);
   RankBits ranks = worth_a_look(now);
   // The cut that has failed the group may lie between two ranks that are no neighbours.

@@ -36,11 +36,11 @@ class Agreement {
   Agreement(int rank, Weights weights, double healing, int few = pattern::kFewRanks);
 
   void begin(Network& network);
-  void hear(Network& network, int from, LetterKind kind, const std::string& bytes, double now);
-  // look() polls the failure detector, and report() passes the result to the consensus. Call both every
+  void on_received(Network& network, int from, LetterKind kind, const std::string& bytes, double now);
+  // update() polls the failure detector, and report() passes the result to the consensus. Call both every
   // poll_interval(), once all letters that have arrived were handled.
-  void look(Network& network, double now);
-  void report(double now) { waiting_.look(consensus_, sights_, now); }
+  void update(Network& network, double now);
+  void report(double now) { waiting_.update(consensus_, sights_, now); }
   // Sends the pending messages. Returns true if more may follow after a pause, in which updates accumulate.
   bool post(Network& network);
   void expire() { waiting_.expire(); }

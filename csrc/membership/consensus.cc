@@ -101,7 +101,7 @@ void Consensus::adopt(int from, const Ranks& members) {
   has_news_ |= phase_ != Phase::idle || is_dead || !losses_.reports.empty();
 }
 
-void Consensus::hear(int from, const Message& message) {
+void Consensus::on_received(int from, const Message& message) {
   if (message.kind == Kind::decided && !members_) adopt(from, message.members);
   learn(message.losses);
   const Ballot ballot = message.ballot;

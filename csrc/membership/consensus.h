@@ -50,7 +50,7 @@ class Consensus {
   // replaces this rank's last one, and gets its version here.
   void find(Ranks dead, Report report);
   // Handles a message. Messages between two ranks arrive in the order sent, however late, unless one of the two dies.
-  void hear(int from, const Message& message);
+  void on_received(int from, const Message& message);
   // Returns the messages to send, in order. All updates since the last call go into one message.
   std::vector<Multicast> take_multicasts();
 

@@ -68,7 +68,7 @@ std::string Gossip::packet_for(int neighbour) {
 }
 
 // Entries are sorted by index, so each sender's messages are handled in the order sent.
-void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus) {
+void Gossip::on_received(int neighbour, const std::string& packet, Consensus& consensus) {
   Reader reader(packet, size_);
   // A rank that has decided forwards at once and to all neighbours. If it also forwarded the late messages of a
   // thousand ranks, they would multiply until the sockets are full, so it keeps only its decision and further losses.
@@ -77,7 +77,7 @@ void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus
     came_ |= fresh;
     ++clock_;
   }
-  consensus.hear(neighbour, decode(reader.text(), size_));
+  consensus.on_received(neighbour, decode(reader.text(), size_));
   for (uint32_t left = reader.number(); left > 0; --left) {
     const Key key{reader.number(), reader.bits(), reader.text()};
     const RankBits senders = reader.bits();
@@ -86,7 +86,7 @@ void Gossip::hear(int neighbour, const std::string& packet, Consensus& consensus
     const auto& [place, to, bytes] = key;
     if (fresh.empty() || (place == kLastWord ? consensus.members().has_value() : !to.contains(rank_))) continue;
     const Message message = decode(bytes, size_);
-    fresh.each([&](int sender) { consensus.hear(sender, message); });
+    fresh.each([&](int sender) { consensus.on_received(sender, message); });
   }
   reader.end();
 }

@@ -24,7 +24,7 @@ class Gossip {
   // Returns a packet of all that has changed since the neighbour's last one. Packets must arrive in order.
   std::string packet_for(int neighbour);
   // Passes what is new in a neighbour's packet to the consensus. Raises TransportError if it is malformed.
-  void hear(int neighbour, const std::string& packet, Consensus& consensus);
+  void on_received(int neighbour, const std::string& packet, Consensus& consensus);
 
  private:
   using Clock = uint64_t;  // counts changes

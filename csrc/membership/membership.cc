@@ -67,7 +67,7 @@ void Membership::hear_late(const Letter& letter) {
     ++dropped_;
     return;
   }
-  last_->agreement.hear(*last_, from, letter.kind, letter.bytes, Deadline::now());
+  last_->agreement.on_received(*last_, from, letter.kind, letter.bytes, Deadline::now());
   last_->agreement.post(*last_);
 }
 
@@ -141,7 +141,7 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
     if (const double now = Deadline::now(); is_drained && now - last_poll > poll_seconds) {
       last_poll = now;
       if (deadline.passed()) agreement.expire();
-      agreement.look(election, now);
+      agreement.update(election, now);
       const bool is_needless = optional && has_absent_left(waiting);
       // This comes after the probe, since ranks that went on without this one have said so before they left.
       if (transport_->peers().is_excluded()) give_up(consensus);
@@ -162,7 +162,7 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
     const std::optional<Letter> letter = next(is_drained ? poll_seconds : 0);
     is_drained = !letter;
     if (is_drained || letter->kind == Kind::gathered) continue;
-    agreement.hear(election, place_of(letter->from, members_), letter->kind, letter->bytes, Deadline::now());
+    agreement.on_received(election, place_of(letter->from, members_), letter->kind, letter->bytes, Deadline::now());
   }
 }
 

@@ -33,7 +33,7 @@ void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) con
   consensus.find(std::move(dead), {0, std::move(silent), overdue});
 }
 
-void Waiting::look(Consensus& consensus, const std::vector<Sight>& sights, double now) {
+void Waiting::update(Consensus& consensus, const std::vector<Sight>& sights, double now) {
   report(consensus, sights);
   for (const auto& [rank, report] : consensus.losses().reports)
     if (Seen& seen = seen_[rank]; seen.version != report.version) seen = {report.version, now};

@@ -28,8 +28,8 @@ class Waiting {
   // Returns the ranks that have not arrived, although this rank's deadline or another's has passed.
   RankBits too_late(const Consensus& consensus, const std::vector<Sight>& sights) const;
   // Reports each rank's liveness to the consensus. Call it every few milliseconds.
-  void look(Consensus& consensus, const std::vector<Sight>& sights, double now);
-  // Whether this rank has no quorum, and waiting will not bring one. Call it after look(), with the same arguments.
+  void update(Consensus& consensus, const std::vector<Sight>& sights, double now);
+  // Whether this rank has no quorum, and waiting will not bring one. Call it after update(), with the same arguments.
   bool gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const;
 
  private:

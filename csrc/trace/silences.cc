@@ -31,13 +31,13 @@ void begin_silence(int rank, const std::string& host, double seconds) {
   ring_alarm(Alarm::silence);
 }
 
-void end_silence(int rank, Silence::State how) {
+void end_silence(int rank, Silence::State outcome) {
   {
     const std::lock_guard lock(all_silences->mutex);
     const auto found = all_silences->by_rank.find(rank);
     if (found == all_silences->by_rank.end()) return;
     auto& [silence, since] = found->second;
-    silence.state = how;
+    silence.state = outcome;
     silence.seconds = Deadline::now() - since;
   }
   ring_alarm(Alarm::silence);

@@ -18,7 +18,7 @@ struct Silence {
 
 // Records the start or end of a silence, and rings the alarm. `seconds` is how long the rank has been silent already.
 void begin_silence(int rank, const std::string& host, double seconds);
-void end_silence(int rank, Silence::State how);
+void end_silence(int rank, Silence::State outcome);
 std::vector<Silence> silences();
 
 }  // namespace pycoll::trace

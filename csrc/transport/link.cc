@@ -75,8 +75,8 @@ void Link::report_silence(int rank) {
     }
 }
 
-void Link::report_end_of_silence(int rank, trace::Silence::State how) {
-  if (const auto found = reported_.extract(rank)) trace::end_silence(found.mapped(), how);
+void Link::report_end_of_silence(int rank, trace::Silence::State outcome) {
+  if (const auto found = reported_.extract(rank)) trace::end_silence(found.mapped(), outcome);
 }
 
 uint32_t Link::new_inbox() {
@@ -89,7 +89,7 @@ void Link::serve(uint32_t inbox, RemotePeers* peers) {
   const std::lock_guard lock(mutex_);
   if (!peers) return void(inboxes_.erase(inbox));
   const Inbox before = std::exchange(inboxes_[inbox], {peers});
-  for (const Note& note : before.early) peers->hear(note);
+  for (const Note& note : before.early) peers->on_received(note);
 }
 
 std::vector<LinkAddress> Link::take_relays(uint32_t inbox) {
@@ -103,7 +103,7 @@ bool Link::take(const Note& note, Note& answer) {
   const auto found = inboxes_.find(note.inbox);
   Inbox* const inbox = found == inboxes_.end() ? nullptr : &found->second;
   if (note.kind != Note::Kind::question) {
-    if (inbox && inbox->peers) inbox->peers->hear(note);
+    if (inbox && inbox->peers) inbox->peers->on_received(note);
     if (inbox && !inbox->peers) inbox->early.push_back(note);
     return false;
   }

@@ -133,7 +133,7 @@ class Link {
   void run_actions();
   // Reports the start or end of a rank's silence to the log and the monitor.
   void report_silence(int rank);
-  void report_end_of_silence(int rank, trace::Silence::State how);
+  void report_end_of_silence(int rank, trace::Silence::State outcome);
 
   const int rank_;
   const liveness::Timeouts timeouts_;

@@ -88,10 +88,10 @@ void Peers::expire(const std::vector<int>& awaited) {
                statuses)});
 }
 
-Failure Peers::end_of(int rank, const std::string& how) const {
+Failure Peers::end_of(int rank, const std::string& cause) const {
   const Member& gone = member(rank);
   return {Failure::Kind::peer_failed, gone.world_rank, gone.host, status(rank),
-          concat(current(), ": rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", how,
+          concat(current(), ": rank ", gone.world_rank, " on host ", gone.host, ", pid ", gone.process.pid, ", ", cause,
                  "; ", status(rank))};
 }
 

@@ -190,7 +190,7 @@ class Peers {
  protected:
   // Keeps the status and the first failure in memory that the ranks share.
   Peers(int rank, std::vector<Member> members, PeerStatus* own, FirstFailure* first_failure);
-  Failure end_of(int rank, const std::string& how) const;
+  Failure end_of(int rank, const std::string& cause) const;
   // Stores the group's first failure. Returns false if there already is one.
   bool record(const Failure& failure);
   static bool is_any(const std::vector<int>& awaited) { return awaited.size() == 1 && awaited[0] == kAnySource; }

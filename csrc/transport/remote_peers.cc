@@ -160,7 +160,7 @@ bool RemotePeers::has_left(int rank) const {
   return view_.has_left(rank);
 }
 
-void RemotePeers::hear(const Note& note) {
+void RemotePeers::on_received(const Note& note) {
   if (note.failure.kind) record(note.failure.read());
   if (note.kind == Note::Kind::excluded) excluded_ = true;
   if (note.kind != Note::Kind::answer || note.member < 0 || note.member >= size()) return;

@@ -74,7 +74,7 @@ class RemotePeers final : public Peers {
   bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
 
   // Takes a peer's note; answer() fills in the reply to its question. The link calls both, on any thread.
-  void hear(const Note& note);
+  void on_received(const Note& note);
   void answer(Note& note) const;
   // Returns the neighbours to which this rank relays a failure. It is empty except at the first call in a sparse group.
   std::vector<LinkAddress> take_relays();

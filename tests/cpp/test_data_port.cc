@@ -46,7 +46,7 @@ void say(Socket& socket, const Hello& hello, size_t bytes = sizeof(Hello)) {
   CHECK(socket.write(from) == bytes);
 }
 
-Hello hear(Socket& socket) {
+Hello on_received(Socket& socket) {
   Hello hello;
   const iovec to[] = {{&hello, sizeof hello}};
   await(socket, POLLIN);
@@ -195,7 +195,7 @@ TEST("the port refuses another key and a replayed hello, and admits one that was
   const Hello notes = callee.caller.sign({}, 0);
   Socket control = call(callee.link);
   say(control, notes);
-  CHECK(callee.caller.is_answer(hear(control), notes));
+  CHECK(callee.caller.is_answer(on_received(control), notes));
   CHECK(!callee.admits(notes) && !callee.admits(callee.caller.sign(hello_for(Hello::Purpose::alive), 0)));
 }
 
@@ -210,7 +210,7 @@ TEST("a caller takes no answer that is reflected, made with another key, or repl
     for (int attempt = 0; attempt < 4; ++attempt) {  // it calls again only after an answer that it has not taken
       await(listener, POLLIN);
       Socket socket = listener.accept();
-      const Hello hello = hear(socket);
+      const Hello hello = on_received(socket);
       say(socket, std::array{hello, wrong.answer(hello), right.answer(earlier), right.answer(hello)}[size_t(attempt)]);
       const tcp::Preamble preamble{};
       if (attempt == 3) send(socket.fd(), &preamble, sizeof preamble, 0);
@@ -224,7 +224,7 @@ TEST("replayed and forged heartbeats do not keep a silent rank alive") {
   Callee callee(0.2);
   Socket control = call(callee.link);
   say(control, callee.caller.sign({}, 0));
-  hear(control);
+  on_received(control);
   const tcp::Preamble preamble{};
   CHECK(::send(control.fd(), &preamble, sizeof preamble, 0) == sizeof preamble);
   const tcp::Place place{"here", kLoopback, callee.link.port()};

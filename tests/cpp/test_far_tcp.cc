@@ -181,7 +181,7 @@ TEST("the number of connections") {
     progress.arrived += 10'000'000;
     progress.repeated += repeated;
     progress.round_trip = round_trip;
-    width.look(progress, kRoundTrip);
+    width.update(progress, kRoundTrip);
     return width.streams();
   };
   const size_t first = width.streams();

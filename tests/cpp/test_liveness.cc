@@ -231,6 +231,6 @@ TEST("after its deadline, a rank does not connect to all that are late") {
   agreement.begin(network);
   agreement.expire();
   for (int second = 0; second < 5; ++second)
-    agreement.look(network, second), agreement.report(second), agreement.post(network);
+    agreement.update(network, second), agreement.report(second), agreement.post(network);
   CHECK(agreement.gives_up(4) && network.contacted.size() == 15, network.contacted.size());
 }

@@ -130,7 +130,7 @@ class World {
       case Event::leak: {
         Rank& rank = change(to);
         rank.waiting.note_arrival(from);
-        rank.consensus.hear(from, messages.front()->message);
+        rank.consensus.on_received(from, messages.front()->message);
         messages.erase(messages.begin());
       }
     }
@@ -235,7 +235,7 @@ class World {
   // As in Membership, a rank that knows the decision still answers, but looks no more.
   void act(int from) {
     Rank& rank = change(from);
-    if (!decision(from)) rank.waiting.look(rank.consensus, rank.sights, 0);
+    if (!decision(from)) rank.waiting.update(rank.consensus, rank.sights, 0);
     for (const auto& each : rank.consensus.take_multicasts())
       each.to.each([&](int to) { send(from, to, each.message); });
     std::string bytes;

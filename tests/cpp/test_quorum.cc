@@ -61,12 +61,12 @@ struct Watcher {
     consensus.begin();
   }
   bool gives_up(double now) {
-    waiting.look(consensus, sights, now);
+    waiting.update(consensus, sights, now);
     return waiting.gives_up(consensus, sights, now);
   }
   bool asks(double now) {
     consensus.take_multicasts();
-    waiting.look(consensus, sights, now);
+    waiting.update(consensus, sights, now);
     for (const auto& [to, message] : consensus.take_multicasts())
       if (message.kind == Message::Kind::ask) return true;
     return false;
@@ -146,7 +146,8 @@ TEST("what others report has to last too") {
   Watcher rank(0, 5, 60);
   rank.sights[3] = rank.sights[4] = silent_for(100);
   CHECK(!rank.gives_up(0));
-  rank.consensus.hear(1, {{}, {}, {}, {}, losses_of(5, [](int one, int other) { return one == 1 && other == 2; })});
+  rank.consensus.on_received(1,
+                             {{}, {}, {}, {}, losses_of(5, [](int one, int other) { return one == 1 && other == 2; })});
   CHECK(!rank.gives_up(10) && !rank.gives_up(69) && rank.gives_up(70));
 }
 
@@ -168,7 +169,8 @@ TEST("a rank gets a moment to withdraw a report that would exclude it") {
   Watcher uncontested = rank;
   uncontested.sights[2] = silent_for(3);
   CHECK(uncontested.asks(0));
-  rank.consensus.hear(2, {{}, {}, {}, {}, losses_of(4, [](int one, int other) { return one == 2 && other % 2; })});
+  rank.consensus.on_received(2,
+                             {{}, {}, {}, {}, losses_of(4, [](int one, int other) { return one == 2 && other % 2; })});
   CHECK(!rank.asks(0) && !rank.asks(pycoll::liveness::timers::kStaleReport / 2));
   CHECK(rank.asks(pycoll::liveness::timers::kStaleReport));
 }
@@ -191,10 +193,10 @@ TEST("the first quorum after an outage waits a moment for the rest") {
 TEST("a decision of the dead does not undo what the rest have accepted since") {
   Consensus rank(3, Weights(4, 1));
   const Losses losses{{0, 1}, {}};
-  rank.hear(2, {Message::Kind::ask, {1, 2}, {}, {}, losses});
-  rank.hear(2, {Message::Kind::offer, {1, 2}, {}, {2, 3}, losses});
-  rank.hear(0, {Message::Kind::decided, {}, {}, {0, 1}, {}});
-  rank.hear(2, {Message::Kind::decided, {}, {}, {2, 3}, losses});
+  rank.on_received(2, {Message::Kind::ask, {1, 2}, {}, {}, losses});
+  rank.on_received(2, {Message::Kind::offer, {1, 2}, {}, {2, 3}, losses});
+  rank.on_received(0, {Message::Kind::decided, {}, {}, {0, 1}, {}});
+  rank.on_received(2, {Message::Kind::decided, {}, {}, {2, 3}, losses});
   CHECK(rank.members() == Ranks({2, 3}));
 }
 

@@ -249,7 +249,7 @@ TEST("by gossip all survivors come to one decision, whoever dies meanwhile") {
       Consensus& own = consensus[size_t(rank)];
       for (auto& [from, packets] : coming[size_t(rank)])
         for (; !packets.empty() && random() % 4; packets.pop_front())
-          gossip[size_t(rank)].hear(from, packets.front(), own);
+          gossip[size_t(rank)].on_received(from, packets.front(), own);
       const Neighbours neighbours(rank, size, own.losses());
       for (const Ranks& some : {neighbours.above, neighbours.below})
         for (const int other : some)
@@ -274,17 +274,17 @@ TEST("a rank that has decided passes no late messages on") {
   constexpr int kSize = 20;
   Consensus decided(0, Weights(kSize, 1)), late(1, Weights(kSize, 1));
   Gossip own(0, kSize), other(1, kSize);
-  decided.hear(2, {Message::Kind::decided, {}, {}, {0, 1, 2}, {}});
+  decided.on_received(2, {Message::Kind::decided, {}, {}, {0, 1, 2}, {}});
   own.collect(decided);
   own.packet_for(4);
-  late.hear(0, {Message::Kind::ask, {1, 0}, {}, {}, {}});
+  late.on_received(0, {Message::Kind::ask, {1, 0}, {}, {}, {}});
   other.collect(late);
-  own.hear(1, other.packet_for(0), decided);
+  own.on_received(1, other.packet_for(0), decided);
   own.collect(decided);
   CHECK(!own.has_news_for(4));
   late.find({9}, {0, RankBits(kSize)});
   other.collect(late);
-  own.hear(1, other.packet_for(0), decided);
+  own.on_received(1, other.packet_for(0), decided);
   own.collect(decided);
   CHECK(own.has_news_for(4));
 }
@@ -298,7 +298,7 @@ TEST("a packet that is cut short or goes on is refused") {
   for (size_t bytes = 0; bytes <= packet.size() + 1; ++bytes) {
     bool refused = false;
     try {
-      Gossip(1, 70).hear(0, (packet + "x").substr(0, bytes), second);
+      Gossip(1, 70).on_received(0, (packet + "x").substr(0, bytes), second);
     } catch (const TransportError&) {
       refused = true;
     }

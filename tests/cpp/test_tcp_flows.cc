@@ -33,7 +33,7 @@ struct Network {
       backlog.waiting = waiting;
       backlog.stalled += stalls ? kStep : 0;
       on_trial += flows.count() == flows.best() ? 0 : kStep;
-      flows.look(backlog, now);
+      flows.update(backlog, now);
     }
     return double(backlog.arrived - before) / seconds / line;
   }

@@ -1,5 +1,5 @@
-// Sums in the order of one tree (docs/sums.md): that of n ranks is the sum of the first 2^k < n, plus that of the rest.
-// Each node is rounded to the element type, and an average divides the root before that.
+// Sums in the order of one tree (docs/reference/algorithms.md): that of n ranks is the sum of the first 2^k < n, plus
+// that of the rest. Each node is rounded to the element type, and an average divides the root before that.
 //
 // Over messages the ranks follow pattern/binary_blocks.h, with the bytes of halving.cc. An allreduce then takes the
 // same steps backwards, and the others end with one round to the owners. Segments follow each other in a pipeline.

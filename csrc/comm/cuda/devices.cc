@@ -13,7 +13,7 @@ constexpr double kRegionReleaseTimeout = 60;
 void raise_failure(std::initializer_list<Transport*> transports, NodeMemories* memories) {
   for (Transport* transport : transports)
     if (const auto failure = transport ? transport->peers().failure() : std::nullopt) failure->raise();
-  if (memories) memories->look();
+  if (memories) memories->check_health();
 }
 
 }  // namespace

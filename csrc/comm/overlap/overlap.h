@@ -1,4 +1,4 @@
-// Lets queued collectives begin while earlier ones wait for the network. See docs/collectives.md.
+// Lets queued collectives begin while earlier ones wait for the network. See docs/reference/collectives.md.
 //
 // Each has a tag of its own, so its messages meet only those of the same call on other ranks, whether those overlap it
 // or not. So each rank decides for itself which calls overlap.

@@ -1,4 +1,4 @@
-// The header of every point-to-point payload and control message. See docs/wire.md.
+// The header of every point-to-point payload and control message. See docs/internals/wire.md.
 #pragma once
 #include <chrono>
 #include <cstdint>

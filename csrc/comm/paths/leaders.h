@@ -18,7 +18,7 @@ class LeaderPath {
   void trim(size_t keep);
 
  private:
-  // The header that travels up and down the tree. See docs/wire.md.
+  // The header that travels up and down the tree. See docs/internals/wire.md.
   struct Header {
     Signature signature;
     uint32_t bytes, differs;

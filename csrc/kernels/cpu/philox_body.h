@@ -21,13 +21,14 @@ class PhiloxWords {
  public:
   static constexpr size_t kVectors = 4, kBatch = kVectors * Isa::width;
 
-  explicit PhiloxWords(const Quantizer& how)
-      : step_(uint32_t(how.step)),
-        stream_(how.stream),
-        block_(how.index / kBatch * (kBatch / 4)),
-        taken_(how.index % kBatch) {
+  explicit PhiloxWords(const Quantizer& quantizer)
+      : step_(uint32_t(quantizer.step)),
+        stream_(quantizer.stream),
+        block_(quantizer.index / kBatch * (kBatch / 4)),
+        taken_(quantizer.index % kBatch) {
     for (uint32_t round = 0; round < kRounds; ++round)
-      for (int i = 0; i < 2; ++i) keys_[round][i] = splat<Words>(uint32_t(how.seed >> 32 * i) + round * kPhiloxWeyl[i]);
+      for (int i = 0; i < 2; ++i)
+        keys_[round][i] = splat<Words>(uint32_t(quantizer.seed >> 32 * i) + round * kPhiloxWeyl[i]);
   }
 
   // Returns the next `count` words, at most kMostBlock, which are valid until the next call. Calls before_batch(i) with

@@ -159,7 +159,7 @@ template <class Isa, class Grid, class Source, class Rounding>
 // half as long as encoding a block. rounding_of(x, count) gives the rounding of each block in turn.
 template <class Isa, class Grid, class Source>
 void encode_whole(const Quantization& job, Source x, size_t blocks, Bound<Isa>& bound, auto rounding_of) {
-  const size_t block = job.how.block;
+  const size_t block = job.quantizer.block;
   bound.reach(block);
   float scale = blocks ? scale_of<Isa, Grid>(x, block, block) : 0;
   for (size_t b = 0; b < blocks; ++b, x = x.from(block)) {
@@ -174,7 +174,7 @@ void encode_whole(const Quantization& job, Source x, size_t blocks, Bound<Isa>& 
 // Encodes the shorter block that follows `blocks` whole ones, padded with zeros.
 template <class Isa, class Grid>
 void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
-  const size_t first = blocks * job.how.block, count = job.count - first;
+  const size_t first = blocks * job.quantizer.block, count = job.count - first;
   const size_t padded = (count + kGroup - 1) / kGroup * kGroup;
   float in[kMostBlock] = {}, residual[kMostBlock] = {};
   std::byte codes[kMostBlock];
@@ -196,21 +196,21 @@ void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
 
 template <class Isa, class Grid>
 void encode_blocks(const Quantization& job, auto rounding_of) {
-  const size_t blocks = job.count / job.how.block;
-  Bound<Isa> bound(job.rule, job.in, job.residual, job.count, job.how.block);
+  const size_t blocks = job.count / job.quantizer.block;
+  Bound<Isa> bound(job.rule, job.in, job.residual, job.count, job.quantizer.block);
   if (job.residual) {
     encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks, bound, rounding_of);
   } else {
     encode_whole<Isa, Grid>(job, Plain{job.in}, blocks, bound, rounding_of);
   }
-  if (job.count % job.how.block) encode_padded<Isa, Grid>(job, blocks, rounding_of);
+  if (job.count % job.quantizer.block) encode_padded<Isa, Grid>(job, blocks, rounding_of);
 }
 
 template <class Isa, class Grid>
 void quantize(const Quantization& job) {
   if constexpr (Grid::rounds) {
-    if (job.how.stochastic) {
-      PhiloxWords<Isa> words(job.how);
+    if (job.quantizer.stochastic) {
+      PhiloxWords<Isa> words(job.quantizer);
       return encode_blocks<Isa, Grid>(job, [&words](auto x, size_t count) {
         // Memory would be idle while words are generated, so the blocks after the next one are prefetched meanwhile.
         return Stochastic<Isa>{words.take(count, [=](size_t first) __attribute__((always_inline)) {

@@ -5,7 +5,7 @@
 namespace pycoll::kernels {
 
 struct Quantization {
-  Quantizer how;
+  Quantizer quantizer;
   const float* in;
   float* residual;
   size_t count;

@@ -30,10 +30,10 @@ void store_halves(std::byte* to, U halves) {
   }
 }
 
-// How an element type is read and written, as one scalar (Traffic) or as a Vector of `lanes`.
+// How an element type is read and written, as one scalar (Lane) or as a Vector of `lanes`.
 template <class Isa, class T>
 struct Direct {
-  using Traffic = T;
+  using Lane = T;
   using Vector = kernels::Vector<T, Isa::width>;
   using Partial = Direct;  // how unfinished results are kept
   static constexpr size_t bytes = sizeof(T), lanes = Isa::width / sizeof(T);
@@ -60,10 +60,10 @@ struct Bool : Direct<Isa, uint8_t> {
 // A complex element type, which only prod needs, since other operators work on the components.
 template <class Isa, class T>
 struct Pair : Direct<Isa, T> {
-  using Traffic = Pairs<kernels::Vector<T, 2 * sizeof(T)>>;
+  using Lane = Pairs<kernels::Vector<T, 2 * sizeof(T)>>;
   using Vector = Pairs<kernels::Vector<T, Isa::width>>;
   using Partial = Pair;
-  static constexpr size_t bytes = sizeof(Traffic), lanes = Isa::width / sizeof(Traffic);
+  static constexpr size_t bytes = sizeof(Lane), lanes = Isa::width / sizeof(Lane);
 };
 
 template <class Isa>
@@ -111,7 +111,7 @@ inline void opaque(size_t& i) {
 template <class Op, class Dst, class A, class B>
 [[gnu::noinline]] void combine(std::byte* dst, const std::byte* a, const std::byte* b, size_t count) {
   using Vector = typename Dst::Vector;
-  using Traffic = typename Dst::Traffic;
+  using Lane = typename Dst::Lane;
   const size_t ahead = prefetch_distance(count * B::bytes);
   size_t i = 0;
   for (; i + Dst::lanes <= count; i += Dst::lanes) {
@@ -122,7 +122,7 @@ template <class Op, class Dst, class A, class B>
   }
   for (; i < count; ++i) {
     opaque(i);
-    const Traffic x = A::template read<Traffic>(a + i * A::bytes), y = B::template read<Traffic>(b + i * B::bytes);
+    const Lane x = A::template read<Lane>(a + i * A::bytes), y = B::template read<Lane>(b + i * B::bytes);
     Dst::write(dst + i * Dst::bytes, Op::combine(x, y));
   }
 }
@@ -130,14 +130,14 @@ template <class Op, class Dst, class A, class B>
 // dst[i] = change(src[i]), by vectors of type Vector as far as they reach.
 template <class Vector, class Dst, class Src, class Change>
 void map(std::byte* dst, const std::byte* src, size_t count, Change change) {
-  constexpr size_t lanes = sizeof(Vector) / sizeof(typename Dst::Traffic);
+  constexpr size_t lanes = sizeof(Vector) / sizeof(typename Dst::Lane);
   size_t i = 0;
   for (; i + lanes <= count; i += lanes) {
     Dst::write(dst + i * Dst::bytes, change(Src::template read<Vector>(src + i * Src::bytes)));
   }
   for (; i < count; ++i) {
     opaque(i);
-    Dst::write(dst + i * Dst::bytes, change(Src::template read<typename Dst::Traffic>(src + i * Src::bytes)));
+    Dst::write(dst + i * Dst::bytes, change(Src::template read<typename Dst::Lane>(src + i * Src::bytes)));
   }
 }
 
@@ -145,7 +145,7 @@ void map(std::byte* dst, const std::byte* src, size_t count, Change change) {
 template <class Dst, class Src>
 [[gnu::noinline]] void finish(std::byte* dst, const std::byte* src, size_t count, int divisor) {
   using Vector = typename Dst::Vector;
-  using Dividend = std::conditional_t<Dst::divides_vectors, Vector, typename Dst::Traffic>;
+  using Dividend = std::conditional_t<Dst::divides_vectors, Vector, typename Dst::Lane>;
   if (divisor == 1) {
     map<Vector, Dst, Src>(dst, src, count, [](auto v) { return v; });
   } else {
@@ -208,7 +208,7 @@ void sum_all_to_both(const PairSum& job, Change change) {
   for (; i + E::lanes <= job.count; i += E::lanes) sum_to_both<E, typename E::Vector>(job, i, change);
   for (; i < job.count; ++i) {
     opaque(i);
-    sum_to_both<E, typename E::Traffic>(job, i, change);
+    sum_to_both<E, typename E::Lane>(job, i, change);
   }
 }
 
@@ -223,7 +223,7 @@ void sum_pair(const PairSum& job) {
 
 template <class E>
 void scale(std::byte* dst, const std::byte* src, size_t count, double factor) {
-  const auto by = typename E::Traffic(factor);
+  const auto by = typename E::Lane(factor);
   map<typename E::Vector, E, E>(dst, src, count, [by](auto v) { return decltype(v)(v * by); });
 }
 

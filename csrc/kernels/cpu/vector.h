@@ -20,15 +20,15 @@ concept IsVector = requires(V v) { v[0]; };
 
 template <IsVector V>
 struct Shape<V> {
-  using Traffic = std::remove_cvref_t<decltype(std::declval<V>()[0])>;
-  using Bits = Vector<typename UnsignedOf<sizeof(Traffic)>::type, sizeof(V)>;
+  using Lane = std::remove_cvref_t<decltype(std::declval<V>()[0])>;
+  using Bits = Vector<typename UnsignedOf<sizeof(Lane)>::type, sizeof(V)>;
 };
 
 #if !__has_builtin(__builtin_shufflevector)
 // GCC 11, which Ubuntu 22.04 has, knows only a shuffle that keeps the number of lanes.
 template <IsVector V, class... Index>
 [[gnu::always_inline]] inline auto __builtin_shufflevector(V a, V b, Index... from) {
-  using Lane = typename Shape<V>::Traffic;
+  using Lane = typename Shape<V>::Lane;
   const V all = __builtin_shuffle(a, b, typename Shape<V>::Bits{typename UnsignedOf<sizeof(Lane)>::type(from)...});
   Vector<Lane, sizeof...(from) * sizeof(Lane)> first;
   memcpy(&first, &all, sizeof(first));

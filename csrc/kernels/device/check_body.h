@@ -20,7 +20,7 @@ PYCOLL_DEVICE bool is_scale(uint32_t bits) {
 
 // Checksums a payload of `bytes` bytes, and validates the `scales` scales at its start.
 template <class C>
-PYCOLL_DEVICE void look(C& on, const std::byte* payload, uint64_t bytes, uint64_t scales, Found* found) {
+PYCOLL_DEVICE void inspect(C& on, const std::byte* payload, uint64_t bytes, uint64_t scales, Found* found) {
   const uint32_t sum = sum_of_block(on, mixed_share(on, payload, bytes));
   if (on.thread() == 0) on.add(&found->sum, sum);
   share(on, scales, [&](uint64_t i) {
@@ -35,7 +35,7 @@ struct CheckPayload {
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    look(on, payload, bytes, scales, found);
+    inspect(on, payload, bytes, scales, found);
   }
 };
 

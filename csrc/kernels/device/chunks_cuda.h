@@ -11,7 +11,7 @@
 namespace pycoll::kernels::cuda {
 
 // Returns the codec of a quantizer or a cast. The format determines how.grid.
-std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer how, Stream stream);
+std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer quantizer, Stream stream);
 std::unique_ptr<ChunkCodec> tile_chunk_codec(const Tiling& tiling, Stream stream);
 // Returns the Elias codec, with `words` as in EliasLayout.
 std::unique_ptr<ChunkCodec> elias_chunk_codec(uint32_t words, Stream stream);

@@ -72,14 +72,14 @@ PYCOLL_DEVICE void decode(uint32_t codes, float scale, float (&x)[kPack]) {
 }
 
 // Generates 24 random bits for each of elements i to i + 3, where i is a multiple of 4.
-PYCOLL_DEVICE void random(const Quantizer& how, uint64_t i, float (&random)[kPack]) {
-  const uint64_t at = (how.index + i) / kPack;
-  const uint32_t skip = how.index % kPack;
+PYCOLL_DEVICE void random(const Quantizer& quantizer, uint64_t i, float (&random)[kPack]) {
+  const uint64_t at = (quantizer.index + i) / kPack;
+  const uint32_t skip = quantizer.index % kPack;
   uint32_t words[2 * kPack] = {};
   for (uint32_t half = 0; half < (skip ? 2u : 1u); ++half) {
     const uint64_t counter = at + half;
-    const PhiloxBlock block =
-        philox({{uint32_t(counter), uint32_t(counter >> 32), uint32_t(how.step), how.stream}}, how.seed);
+    const PhiloxBlock block = philox(
+        {{uint32_t(counter), uint32_t(counter >> 32), uint32_t(quantizer.step), quantizer.stream}}, quantizer.seed);
     PYCOLL_UNROLL
     for (uint32_t c = 0; c < kPack; ++c) words[half ? kPack + c : c] = block.word[c];
   }

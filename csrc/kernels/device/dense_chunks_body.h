@@ -22,12 +22,12 @@ PYCOLL_DEVICE uint64_t last_barrier(const Chunks& chunks) {
 template <Grid grid, Rounding rounding>
 struct QuantizeTile {
   template <class C>
-  PYCOLL_DEVICE static void run(C& on, const Quantizer& how, const FloatSource& from, const Payload& to,
+  PYCOLL_DEVICE static void run(C& on, const Quantizer& quantizer, const FloatSource& from, const Payload& to,
                                 uint64_t tile) {
     if constexpr (grid == Grid::bit) {
       quantize_bits(on, from, to, tile);
     } else {
-      quantize_tile<grid, rounding>(on, how, from, to, tile);
+      quantize_tile<grid, rounding>(on, quantizer, from, to, tile);
     }
   }
 };
@@ -44,7 +44,7 @@ struct NarrowTile {
 // in the barrier, so the grid may be larger than the device.
 template <class Encoder>
 struct EncodeChunks {
-  Quantizer how;
+  Quantizer quantizer;
   FloatSource from;
   Chunks to;
   uint32_t log_block, tiles;  // `tiles` counts those of the longest chunk.
@@ -56,7 +56,7 @@ struct EncodeChunks {
     const uint32_t chunks = uint32_t(to.size);
     for (uint32_t i = on.block(); i < chunks * tiles; i += on.blocks()) {
       const Chunk chunk = to.of[i % chunks];
-      Quantizer of_chunk = how;
+      Quantizer of_chunk = quantizer;
       of_chunk.index += chunk.begin;
       const Payload payload{chunk.payload + half, chunk.count, log_block};
       Encoder::run(on, of_chunk, from.slice(chunk.begin, chunk.count), payload, i / chunks);

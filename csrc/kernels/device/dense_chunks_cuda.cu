@@ -16,8 +16,8 @@ using device::FloatArray, device::kTile;
 
 class DenseChunkCodec final : public ChunkCodec {
  public:
-  DenseChunkCodec(ValueFormat format, const Quantizer& how, Stream stream)
-      : how_(how), reader_{format, uint32_t(std::countr_zero(how.block))}, machine_(stream) {
+  DenseChunkCodec(ValueFormat format, const Quantizer& quantizer, Stream stream)
+      : how_(quantizer), reader_{format, uint32_t(std::countr_zero(quantizer.block))}, machine_(stream) {
     static_assert(int(ValueFormat::bit) - int(ValueFormat::int8) == int(Grid::bit));
     if (has_blocks()) how_.grid = Grid(int(format) - int(ValueFormat::int8));
   }
@@ -52,13 +52,13 @@ class DenseChunkCodec final : public ChunkCodec {
   // A rank without chunks still launches one block, for the barrier.
   template <class Encoder>
   void encode_by(const Encoding& what, const Chunks& to) {
-    Quantizer how = how_;
-    how.step = what.step, how.index = what.index, how.stream = what.stream;
-    const uint32_t tiles = tiles_of(to, how.grid == Grid::bit ? device::bit_tile(reader_.log_block) : kTile);
+    Quantizer quantizer = how_;
+    quantizer.step = what.step, quantizer.index = what.index, quantizer.stream = what.stream;
+    const uint32_t tiles = tiles_of(to, quantizer.grid == Grid::bit ? device::bit_tile(reader_.log_block) : kTile);
     const device::FloatSource from{FloatArray::of(what.in), what.residual, what.weight, what.rule};
     const DeviceExchange exchange{.meeting = what.barrier, .closes = true};
     machine_.run(device::blocks_for_tiles(to.size * tiles),
-                 device::EncodeChunks<Encoder>{how, from, to, reader_.log_block, tiles, exchange});
+                 device::EncodeChunks<Encoder>{quantizer, from, to, reader_.log_block, tiles, exchange});
   }
 
   Quantizer how_;
@@ -68,8 +68,8 @@ class DenseChunkCodec final : public ChunkCodec {
 
 }  // namespace
 
-std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer how, Stream stream) {
-  return std::make_unique<DenseChunkCodec>(format, how, stream);
+std::unique_ptr<ChunkCodec> dense_chunk_codec(ValueFormat format, Quantizer quantizer, Stream stream) {
+  return std::make_unique<DenseChunkCodec>(format, quantizer, stream);
 }
 
 void rescale(Buffer x, const float* factor, Stream stream) {

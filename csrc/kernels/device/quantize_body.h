@@ -67,12 +67,12 @@ enum class Rounding { nearest, stochastic };
 
 // Returns the packed codes of x * inverse.
 template <class Codes, Rounding rounding>
-PYCOLL_DEVICE uint32_t encode(const Quantizer& how, uint64_t i, const float (&x)[kPack], float inverse) {
+PYCOLL_DEVICE uint32_t encode(const Quantizer& quantizer, uint64_t i, const float (&x)[kPack], float inverse) {
   float t[kPack], dither[kPack];
   PYCOLL_UNROLL
   for (uint32_t c = 0; c < kPack; ++c) t[c] = x[c] * inverse;
   if constexpr (rounding == Rounding::stochastic) {
-    random(how, i, dither);
+    random(quantizer, i, dither);
     PYCOLL_UNROLL
     for (uint32_t c = 0; c < kPack; ++c) {
       const float below = floorf(t[c]), up = below + (dither[c] < t[c] - below ? 1.0f : 0.0f);
@@ -87,7 +87,7 @@ PYCOLL_DEVICE uint32_t encode(const Quantizer& how, uint64_t i, const float (&x)
 
 // Quantizes one tile to int8, int4, e4m3 or e5m2, and returns its contribution to the checksum.
 template <Grid grid, Rounding rounding, class Source, class C>
-PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& from, const Payload& to,
+PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& quantizer, const Source& from, const Payload& to,
                                      uint64_t tile) {
   using Codes = CodesOf<grid>;
   const uint64_t first = first_element(on, tile);
@@ -115,7 +115,7 @@ PYCOLL_DEVICE uint32_t quantize_tile(C& on, const Quantizer& how, const Source& 
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
     const float factor = on.shuffle(inverse, lanes + r);
-    codes[r] = encode<Codes, rounding>(how, first + r * kRow, x[r], factor) & (factor > 0 ? ~0u : 0);
+    codes[r] = encode<Codes, rounding>(quantizer, first + r * kRow, x[r], factor) & (factor > 0 ? ~0u : 0);
   }
   sum += store_codes<Codes::width>(on, to, first, codes);
   if (!from.feeds()) return sum;
@@ -154,7 +154,7 @@ PYCOLL_DEVICE void dequantize_tile(C& on, const Payload& from, const Floats& out
 // Writes a payload and, if there is a wire that it belongs to, the header in front of it.
 template <Grid grid, Rounding rounding, class Source>
 struct Quantize {
-  Quantizer how;
+  Quantizer quantizer;
   Source from;
   Payload to;
   Front front{};
@@ -171,7 +171,7 @@ struct Quantize {
       if constexpr (grid == Grid::bit) {
         sum += quantize_bits(on, from, to, tile);
       } else {
-        sum += quantize_tile<grid, rounding>(on, how, from, to, tile);
+        sum += quantize_tile<grid, rounding>(on, quantizer, from, to, tile);
       }
     }
     front.seal(on, sum);
@@ -204,10 +204,10 @@ void with_grid(Grid grid, Body body) {
 
 // Calls body(grid, rounding) with both as std::integral_constant.
 template <class Body>
-void with_rounding(const Quantizer& how, Body body) {
-  with_grid(how.grid, [&](auto grid) {
+void with_rounding(const Quantizer& quantizer, Body body) {
+  with_grid(quantizer.grid, [&](auto grid) {
     if constexpr (grid() == Grid::int8 || grid() == Grid::int4)
-      if (how.stochastic) return body(grid, std::integral_constant<Rounding, Rounding::stochastic>());
+      if (quantizer.stochastic) return body(grid, std::integral_constant<Rounding, Rounding::stochastic>());
     body(grid, std::integral_constant<Rounding, Rounding::nearest>());
   });
 }

@@ -69,12 +69,12 @@ void widen(float* out, const Plain& from, Stream stream) {
 
 }  // namespace
 
-void quantize(const Quantizer& how, const DenseWire& to, const float* in, float* residual, Stream stream) {
-  const auto payload = payload_at(to.wire + sizeof(Header), to.count, how.block);
+void quantize(const Quantizer& quantizer, const DenseWire& to, const float* in, float* residual, Stream stream) {
+  const auto payload = payload_at(to.wire + sizeof(Header), to.count, quantizer.block);
   const device::Front front = front_of(to, stream);
-  device::with_rounding(how, [&](auto grid, auto rounding) {
+  device::with_rounding(quantizer, [&](auto grid, auto rounding) {
     using Kernel = device::Quantize<grid(), rounding(), device::Array>;
-    run(Kernel{how, array_of(in, residual, to.count), payload, front}, stream);
+    run(Kernel{quantizer, array_of(in, residual, to.count), payload, front}, stream);
   });
 }
 

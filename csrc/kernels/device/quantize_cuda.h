@@ -27,7 +27,7 @@ struct DenseWire {
 };
 
 // Quantizes in, or in + residual where there is one. The residual becomes the quantization error.
-void quantize(const Quantizer& how, const DenseWire& to, const float* in, float* residual, Stream stream);
+void quantize(const Quantizer& quantizer, const DenseWire& to, const float* in, float* residual, Stream stream);
 // Casts to f32, f16 or bf16, with the same error feedback as quantize().
 void narrow(ValueFormat format, const DenseWire& to, const float* in, float* residual, Stream stream);
 

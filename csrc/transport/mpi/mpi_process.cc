@@ -143,7 +143,7 @@ void end_mpi_at_exit(bool waits, double seconds, bool warns) {
 }
 
 // MPI has no form of this call with a deadline, so a thread makes it, and is abandoned if the wait is interrupted.
-MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const std::function<void()>& look) {
+MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const std::function<void()>& check_abort) {
   const auto make = [parent, tag, ranks = std::move(ranks)] {
     MPI_Group all, some;
     MPI_Comm part;
@@ -162,7 +162,7 @@ MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const st
     const std::shared_ptr<void> until_made = std::move(counted);
     return make();
   });
-  while (made.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) look();
+  while (made.wait_for(std::chrono::milliseconds(20)) != std::future_status::ready) check_abort();
   return made.get();
 }
 

@@ -27,8 +27,8 @@ void end_mpi_at_exit(bool waits, double seconds, bool warns);
 // Runs the handler of end_mpi_at_exit() now, for a process that leaves by _exit().
 void end_mpi();
 
-// Creates a communicator of some ranks of `parent`, in the order given. Only these ranks call it. look() is called
-// periodically and may end the wait by throwing.
-MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const std::function<void()>& look);
+// Creates a communicator of some ranks of `parent`, in the order given. Only these ranks call it. check_abort() is
+// called periodically and may end the wait by throwing.
+MPI_Comm create_group(MPI_Comm parent, std::vector<int> ranks, int tag, const std::function<void()>& check_abort);
 
 }  // namespace pycoll

@@ -17,7 +17,7 @@ namespace pycoll {
 namespace {
 
 // The seconds between two checks for failures in a long wait. A death on the node is raised within a few of them.
-constexpr double kLook = 0.02, kLookForLosses = 0.004;  // the latter in groups that survive losses
+constexpr double kCheckInterval = 0.02, kLossCheckInterval = 0.004;  // the latter in groups that survive losses
 // With more ranks per core than this, a yield makes all of them poll in turn. So they sleep at once, for kLookOfSharer
 // seconds per rank on the core, and their checks together take a few percent of it.
 constexpr int kMostYielding = 8;
@@ -125,8 +125,8 @@ void ControlBlock::doze(const std::function<bool()>& ready, double seconds) {
   own.sleeping.store(0, std::memory_order_relaxed);
 }
 
-void ControlBlock::set_sleep(PipeSleep who, bool is_on) {
-  (who == PipeSleep::engine ? engine_ : waiting_)[rank()].sleeping.store(is_on ? shm::kOnPipe : 0);
+void ControlBlock::set_sleep(PipeSleep kind, bool is_on) {
+  (kind == PipeSleep::engine ? engine_ : waiting_)[rank()].sleeping.store(is_on ? shm::kOnPipe : 0);
   if (is_on) light_fence(false);
 }
 
@@ -195,7 +195,7 @@ bool ControlBlock::yield_until(const std::function<bool()>& ready, double second
 
 void ControlBlock::wait_long(const std::function<bool()>& ready, const std::function<std::vector<int>()>& awaited,
                              Deadline deadline, bool shares) {
-  const double check_interval = patience_.load(std::memory_order_relaxed) < 0 ? kLook : kLookForLosses;
+  const double check_interval = patience_.load(std::memory_order_relaxed) < 0 ? kCheckInterval : kLossCheckInterval;
   const double yielding = throttled_ ? kBackgroundSpin : group_ ? kSpin : check_interval;
   if (shares && !sharers_ && !in_background() && yield_until(ready, yielding)) return;
   const double later_interval = std::clamp(sharers_ * kLookOfSharer, check_interval, kLongestLook);

@@ -85,7 +85,7 @@ class ControlBlock final : public Peers, public Wakeup {
   void notify() override;
   void shorten_sleep() override { sleeps_briefly_ = true; }
   int open_pipe() override { return pipes_.create(waiting_[rank()].pipe, world_rank(rank())); }
-  void set_sleep(PipeSleep who, bool is_on) override;
+  void set_sleep(PipeSleep kind, bool is_on) override;
 
   // Marks ranks that exceed a CPU quota. Their cores may be idle, so a yield returns at once and uses up the quota.
   void set_throttled() { throttled_ = true; }

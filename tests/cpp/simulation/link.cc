@@ -169,7 +169,7 @@ void Link::on_socket(int socket) {
 
 void Link::on_datagram(int from, const Message& message) {
   open({from}, Dialer::peer);
-  hear(from, Detector::Via::udp, message);
+  on_received(from, Detector::Via::udp, message);
 }
 
 void Link::admit(int socket) {
@@ -256,7 +256,7 @@ void Link::sever(ConnectionId id, Connection& connection) {
 void Link::read(ConnectionId id, Connection& connection) {
   std::vector<Message>& unread = network_[connection.socket].unread;
   for (const Message& message : unread) {
-    if (message.kind > Message::Kind::preamble) hear(id.rank, Detector::Via::tcp, message);
+    if (message.kind > Message::Kind::preamble) on_received(id.rank, Detector::Via::tcp, message);
     if (message.kind != Message::Kind::preamble) continue;
     connection.phase = Phase::open;
     connection.last_break = Status::none;
@@ -280,7 +280,7 @@ void Link::tend(ConnectionId id) {
     detect(Detector::SocketChanged{id, status, 2 * network_.layout().latency});
 }
 
-void Link::hear(int from, Detector::Via via, const Message& message) {
+void Link::on_received(int from, Detector::Via via, const Message& message) {
   switch (message.kind) {
     case Message::Kind::ping: return detect(Detector::Ping{from, via, message.a * 1e-3});
     case Message::Kind::reply: return detect(Detector::Reply{from, via});

@@ -79,7 +79,7 @@ class Link {
   void sever(ConnectionId id, Connection& connection);
   void read(ConnectionId id, Connection& connection);
   void tend(ConnectionId id);
-  void hear(int from, Detector::Via via, const Message& message);
+  void on_received(int from, Detector::Via via, const Message& message);
   void pass_on(const Message& message);
 
   Clock& clock_;

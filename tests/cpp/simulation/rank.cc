@@ -265,7 +265,8 @@ void Rank::hear_letters() {
     if (letter.a > generation() || !groups_[size_t(letter.a)].agreement || !listens_to_[size_t(from)]) {
       letters_.push_back({from, std::move(letter)});
     } else if (Group& group = groups_[size_t(letter.a)]; letter.a >= generation() - 1 && group.place_of(from) >= 0) {
-      group.agreement->hear(group, group.place_of(from), LetterKind(letter.b), *letter.bytes, world_.clock.now());
+      group.agreement->on_received(group, group.place_of(from), LetterKind(letter.b), *letter.bytes,
+                                   world_.clock.now());
       if (letter.a < generation()) group.agreement->post(group);
     }
   }
@@ -280,7 +281,7 @@ void Rank::agree() {
   if (is_excluded_) return exit("PartitionLost: excluded");
   if (!decision && now >= due_) {
     due_ = now + std::max(kCheck, agreement.poll_interval());
-    agreement.look(group, now);
+    agreement.update(group, now);
     agreement.report(now);
     if (!decision && agreement.gives_up(now)) return exit("PartitionLost: no quorum");
   }

@@ -27,7 +27,7 @@ class Flows {
   double goodput() const { return goodput_; }
 
   // Takes a sample at `now`, in seconds. Call it periodically while sending. Only time in which all were busy counts.
-  void look(const Backlog& backlog, double now) {
+  void update(const Backlog& backlog, double now) {
     const double seconds = now - looked_, bytes = double(backlog.arrived) - double(before_.arrived);
     const double stalled = backlog.stalled - before_.stalled;
     const bool busy = std::min(backlog.waiting, before_.waiting) > count_ * kChunk &&

@@ -16,7 +16,7 @@ constexpr size_t kLeast = 4 << 10, kMostShared = 32 << 10, kUnknown = 256 << 10;
 constexpr double kSoon = 0.02;
 constexpr double kSlow = 0.25;                 // A stream below this share of the mean speed is paused.
 constexpr int kLongestPause = 64;              // calls of share()
-constexpr double kLook = 0.002;                // seconds between two checks for late chunks
+constexpr double kCheckInterval = 0.002;       // seconds between two checks for late chunks
 constexpr double kProbe = 0.2;                 // seconds for which BBR probes the round trip
 constexpr double kUrgent = 4;                  // A chunk late by this many timeouts is resent before new ones.
 constexpr size_t kShort = 4 << 10;             // bytes that are not worth a stream's turn
@@ -133,7 +133,7 @@ void Outgoing::share() {
 // Each stream gets one chunk per turn, so that the streams share a message.
 void Outgoing::write() {
   if (!keeps_) return write_in_turns();
-  look();
+  update();
   for (bool moved = true; moved;) {
     moved = false;
     for (const auto& stream : streams_)
@@ -242,10 +242,10 @@ void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::C
 }
 
 // Drops the chunks that have arrived, and updates each stream's timeout.
-void Outgoing::look() {
+void Outgoing::update() {
   const double now = Deadline::now();
-  if (now - looked_ < kLook) return;
-  looked_ = now;
+  if (now - checked_at_ < kCheckInterval) return;
+  checked_at_ = now;
   bool stuck = true;
   for (const auto& stream : streams_) {
     if (!stream->connection) continue;

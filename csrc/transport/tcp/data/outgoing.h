@@ -121,7 +121,7 @@ class Outgoing final : public SharedWindow::Sender {
   void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
   bool should_compress(Coding coding, size_t bytes);
   double link_rate();
-  void look();
+  void update();
   void look_for_probes(double now);
   void note_round_trip(Stream& stream);
   void note_arrivals(Stream& stream, uint64_t arrived);
@@ -135,7 +135,7 @@ class Outgoing final : public SharedWindow::Sender {
   std::array<uint32_t, kTags> next_{};  // by tag, the number of the next message
   size_t spread_ = 1, turn_ = 0;        // streams that take turns, and whose turn it is
   bool keeps_ = false, lends_ = false, compresses_ = false, limits_compressed_ = false;
-  double looked_ = 0;  // when late chunks were last looked for
+  double checked_at_ = 0;  // when late chunks were last looked for
   SharedWindow* window_ = nullptr;
   const uint32_t* oldest_tag_ = nullptr;
   RateMeter* meter_ = nullptr;

@@ -60,7 +60,7 @@ void TcpTransport::look_at_flows(int peer, Traffic traffic) {
   channel.looked = now;
   tcp::Flows& flows = channel.flows;
   const size_t count = flows.count(), best = flows.best();
-  flows.look(channel.outgoing.backlog(), now);
+  flows.update(channel.outgoing.backlog(), now);
   if (flows.best() != best)
     log_info(concat("tcp: ", flows.best(), " instead of ", best, " connections carry what goes from rank ", rank(),
                     " to rank ", peer, ": they sent ", int(flows.goodput() * 8e-6), " Mbit/s"));
@@ -81,7 +81,7 @@ void TcpTransport::look_at_width(int peer, Traffic traffic) {
   if (now - channel.looked < kAgain) return;
   channel.looked = now;
   const double round_trip = std::max(round_trip_, channel.outgoing.round_trip());  // The group's is rounded down.
-  if (!channel.width.look(channel.outgoing.progress(), round_trip)) return;
+  if (!channel.width.update(channel.outgoing.progress(), round_trip)) return;
   if (channel.width.is_steady() && channel.outgoing.follows_losses()) {
     channel.width = far_width(peer, false);
     return share(peer, traffic);

@@ -37,7 +37,7 @@ class Width {
 
   // Takes a sample; call it periodically while sending. `all` sums up the streams, and `shortest` is the idle round
   // trip. Returns true if a measurement has ended, which may have doubled the streams.
-  bool look(const Progress& all, double shortest) {
+  bool update(const Progress& all, double shortest) {
     round_trips_ += all.round_trip;
     ++looks_;
     const double busy = all.busy - before_.busy;

@@ -283,7 +283,7 @@ void Connection::report_to(PeerSamples& samples) {
   samples_ = &samples;
 }
 
-Connection::Sample Connection::look(double now) {
+Connection::Sample Connection::update(double now) {
   const std::lock_guard lock(mutex_);
   const bool has_received = std::exchange(received_at_look_, received_) != received_;
   if (low_water_mark_ > 1) wake();  // What has come over a very slow link is to count as progress.

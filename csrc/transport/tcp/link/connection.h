@@ -106,14 +106,14 @@ class Connection {
   void attach(Socket socket);
   // Advances without blocking. Returns the epoll events to wait for. `ending` means that the socket may have broken.
   uint32_t advance(bool ending);
-  // Makes look() add its samples to `samples`.
+  // Makes update() add its samples to `samples`.
   void report_to(PeerSamples& samples);
-  // The retransmission state that look() returns, after it has dropped acknowledged bytes and reported the progress.
+  // The retransmission state that update() returns, after it has dropped acknowledged bytes and reported the progress.
   struct Sample {
     int retransmits, probes;
     bool has_progressed;
   };
-  Sample look(double now);
+  Sample update(double now);
   // Ends the stream after `total` bytes, as the other end has closed it. All are taken from the socket, whether or not
   // the user reads.
   void finish(uint64_t total);
@@ -156,10 +156,10 @@ class Connection {
   uint64_t excused_ = 0;          // What was written before this offset is not worth a new socket.
   SentBytes sent_;
   ReplayBuffer drained_;  // what was taken from a socket before the user asked for it
-  // Offsets in the stream: written to this socket, acknowledged, at the last kernel query, and at the last look().
+  // Offsets in the stream: written to this socket, acknowledged, at the last kernel query, and at the last update().
   uint64_t written_ = 0, acknowledged_ = 0, asked_ = 0, looked_ = 0;
   uint64_t received_ = 0, received_at_look_ = 0, acknowledged_at_look_ = 0;
-  double moved_ = 0;  // when look() last found it not orphaned, or with new data
+  double moved_ = 0;  // when update() last found it not orphaned, or with new data
   PeerSamples* samples_ = nullptr;
   uint64_t resumed_at_ = 0;                    // received_ + acknowledged_ when the present socket began to carry them
   uint64_t arrived_in_ = 0, arrived_out_ = 0;  // They change when something arrives, here or there.

@@ -109,7 +109,7 @@ Connections::Entry* Connections::find_or_welcome(Key key, const Description& des
   return found == entries_.end() ? nullptr : &found->second;
 }
 
-void Connections::hear(int rank, const Word& word) {
+void Connections::on_received(int rank, const Word& word) {
   if (word.kind == Word::Kind::park) return park(rank);
   const Key key{rank, word.number};
   if (key.is_control()) return;
@@ -144,7 +144,7 @@ double Connections::advance(double now, bool has_visitors) {
     const double interval = liveness::timers::kSample * std::max(1, local_ranks_ / liveness::timers::kSamplingRanks);
     next_look_ = (std::floor(now / interval) + 1) * interval;
     for (auto& [key, entry] : entries_) {
-      const auto [retransmits, probes, has_progressed] = entry.connection->look(now);
+      const auto [retransmits, probes, has_progressed] = entry.connection->update(now);
       const bool needed_socket = reconnect_.needs_socket(key);
       reconnect_.handle(Reconnect::Sampled{key, retransmits, probes, has_progressed}, now);
       if (reconnect_.needs_socket(key) != needed_socket || (key.is_data() && peers_[key.rank].orphaned))

@@ -79,7 +79,7 @@ class Connections {
   // Admits a socket whose hello is authenticated. Returns false if it is refused.
   bool admit(const Hello& hello, Socket socket);
   // Handles a control message about a connection.
-  void hear(int rank, const Word& word);
+  void on_received(int rank, const Word& word);
   void handle(uint64_t name, uint32_t events);
   // Runs what is due, and returns the time of the next call. `has_visitors` means that callers wait to be admitted.
   double advance(double now, bool has_visitors);

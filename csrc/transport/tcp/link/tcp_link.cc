@@ -1,6 +1,7 @@
 #include "transport/tcp/link/tcp_link.h"
 
 #include <algorithm>
+#include <cmath>
 #include <deque>
 #include <system_error>
 

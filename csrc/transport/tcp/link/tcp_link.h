@@ -106,7 +106,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   // tcp_link_thread.cc
   void run();
   void handle(const epoll_event& event);
-  void hear(int rank, const tcp::Word& word, const Note& note);
+  void on_received(int rank, const tcp::Word& word, const Note& note);
   void send(int rank, Note note);
   void relay_failure(const Note& heard);
   void watch(int fd, uint64_t name);

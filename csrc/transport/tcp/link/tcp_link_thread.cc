@@ -74,13 +74,13 @@ void TcpLink::notify_groups() {
 
 void TcpLink::attend(int rank) {
   tcp::NoteStream& notes = notes_.at(rank);
-  const bool readable = notes.read([&](const tcp::Word& word, const Note& note) { hear(rank, word, note); });
+  const bool readable = notes.read([&](const tcp::Word& word, const Note& note) { on_received(rank, word, note); });
   notes.write();
   changed_.notify_all();
   if (!readable) detect(Detector::Removed{rank, liveness::PeerState::detached});
 }
 
-void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
+void TcpLink::on_received(int rank, const tcp::Word& word, const Note& note) {
   using Kind = tcp::Word::Kind;
   switch (word.kind) {
     case Kind::heartbeat: return hear_heartbeat(rank, Detector::Via::tcp, word.value, word.number);
@@ -103,7 +103,7 @@ void TcpLink::hear(int rank, const tcp::Word& word, const Note& note) {
       return;
     case Kind::call:
     case Kind::close:
-    case Kind::park: return connections_.hear(rank, word);
+    case Kind::park: return connections_.on_received(rank, word);
   }
 }
 
