@@ -207,7 +207,7 @@ int main(int argc, char** argv) {
     measure({name, "encode with residual", 12 + code, 13, [&] { encode(left); },
              [=] { narrow_fed(x, left, codes, count); }},
             count, rounds);
-    const codec::Moment bounded{.rule = {2, 0.25f}};  // Optimizers encode so.
+    const codec::EncodeContext bounded{.rule = {2, 0.25f}};  // Optimizers encode so.
     if (each.percent == 100)
       measure(
           {name, "encode with bound", 12 + code, 13, [&] { each.codec->encode({x, count}, left, bounded, payload); },

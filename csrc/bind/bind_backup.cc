@@ -58,9 +58,9 @@ class Backup {
 }  // namespace
 
 void bind_backup(py::module_& m) {
-  py::class_<Backup>(m, "Backup", "A copy of any array that an operation takes, where that array is.")
+  py::class_<Backup>(m, "Backup", "A saved copy of an operation's array, kept on the same device as the array.")
       .def(py::init<const py::object&, double>(), py::arg("array"), py::arg("timeout"))
-      .def("restore", &Backup::restore, "Makes the array what it was.");
+      .def("restore", &Backup::restore, "Copies the saved contents back into the array.");
 }
 
 }  // namespace pycoll::bind

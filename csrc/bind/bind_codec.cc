@@ -119,7 +119,7 @@ PyFeedback::PyFeedback(const py::object& residual) {
 }
 
 void bind_codec(py::module_& m) {
-  py::class_<Codec, std::shared_ptr<Codec>>(m, "Encoder", "What a codec of pycoll.codec does its work with.")
+  py::class_<Codec, std::shared_ptr<Codec>>(m, "Encoder", "The native implementation of a codec of pycoll.codec.")
       .def_static("blocks", &blocks, py::arg("format"), py::arg("block"), py::arg("stochastic"), py::arg("seed"))
       .def_static("topk", &topk, py::arg("ratio"), py::arg("k"), py::arg("exact"), py::arg("format"))
       .def_static("tiles", &tiles, py::arg("ratio"), py::arg("k"), py::arg("tile"), py::arg("width"))
@@ -128,15 +128,17 @@ void bind_codec(py::module_& m) {
       .def_static("randomk", &randomk, py::arg("ratio"), py::arg("k"), py::arg("seed"))
       .def_static("shared_scale", &shared_scale, py::arg("bits"), py::arg("block"))
       .def("describe", &Codec::describe)
-      .def("most_bytes", &Codec::most_bytes, py::arg("count"), "Bytes that a wire of `count` elements takes at most.")
+      .def("most_bytes", &Codec::most_bytes, py::arg("count"),
+           "Returns the maximum encoded size of `count` elements, in bytes.")
       .def("encode", &encode, py::arg("x"), py::arg("wire"), py::arg("residual") = py::none(), py::arg("step") = 0,
-           py::arg("stream") = 0, py::arg("index") = 0, "Writes header and payload into `wire`; returns their bytes.");
+           py::arg("stream") = 0, py::arg("index") = 0,
+           "Writes header and payload into `wire` and returns their size in bytes.");
   m.def("decode_into", &decode_with<codec::decode_into>, py::arg("out"), py::arg("wire"));
   m.def("decode_add", &decode_with<codec::decode_add>, py::arg("acc"), py::arg("wire"));
   py::class_<PyFeedback>(m, "Feedback")
       .def(py::init<const py::object&>(), py::arg("residual") = py::none())
       .def("_set_rule", &set_rule, py::arg("bound"), py::arg("feed"))
-      .def_property_readonly("report", &report, "How the last operation went on this rank.");
+      .def_property_readonly("report", &report, "This rank's report on the last operation.");
 }
 
 }  // namespace pycoll::bind

@@ -107,15 +107,17 @@ void bind_communicator(py::module_& m) {
       .def("_is_gone", &Communicator::is_gone, py::arg("rank"), py::call_guard<py::gil_scoped_release>())
       .def_property_readonly("_trace", &Communicator::trace)
       .def("_refuse", &Communicator::refuse, py::arg("sentence"), py::call_guard<py::gil_scoped_release>())
-      .def_property_readonly("failed", &Communicator::failed, "True after a failure that the group cannot go on after.")
+      .def_property_readonly("failed", &Communicator::failed,
+                             "True after a failure from which the group cannot continue.")
       .def_property_readonly("closed", &Communicator::closed, "True once this rank has left the group.")
       .def("world_rank", &Communicator::world_rank, py::arg("rank"),
-           "What messages call rank `rank` of this group: its number in the group that this one was split from first.")
+           "Returns the number that `rank` of this group has in the original group, before any split. Error messages "
+           "use that number.")
       .def("_add_region", &add_region, py::arg("id"), py::arg("segment"), py::arg("stride"))
       .def("_add_peer_memory", &add_peer_memory, py::arg("id"), py::arg("memory"))
       .def("_release_region", &Communicator::release_region, py::arg("id"), py::call_guard<py::gil_scoped_release>())
       .def("stats", &stats,
-           "Counts since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), "
+           "Returns counters since the start: operations, wire_bytes (sent, or read by peers in this rank's memory), "
            "saved_bytes (how many of those lossless compression saved), failures.");
   bind_call(communicator);
   bind_short_call(m);

@@ -21,7 +21,7 @@ void unlocked(F&& f) {
 
 std::shared_ptr<PeerMemory> allocate(int device, size_t bytes, bool file) {
   load_device_runtime("empty: asked for memory of a CUDA device");
-  const auto way = file ? PeerMemory::Way::file : PeerMemory::Way::handle;
+  const auto way = file ? PeerMemory::SharingMethod::file : PeerMemory::SharingMethod::handle;
   const py::gil_scoped_release released;
   return {new PeerMemory(Device{int16_t(device)}, bytes, way),
           [](PeerMemory* last) { unlocked([last] { delete last; }); }};
@@ -36,7 +36,7 @@ void bind_device(py::module_& m) {
         load_device_runtime("empty: asked for memory of a CUDA device");
         return int(device_runtime().owner(nullptr).cuda);
       },
-      "The number of the calling thread's CUDA device. Raises DeviceError where there is none.");
+      "Returns the index of the calling thread's CUDA device. Raises DeviceError if there is none.");
 
   m.def(
       "interface_stream",
@@ -46,10 +46,11 @@ void bind_device(py::module_& m) {
         return stream ? std::optional(reinterpret_cast<uintptr_t>(*stream)) : std::nullopt;
       },
       py::arg("array"), py::arg("address"), py::arg("operation"),
-      "The stream that the array names on the device that has `address`. None: it follows the default stream.");
+      "Returns the stream that the array's CUDA array interface names, on the device that owns `address`, or None if "
+      "the array follows the default stream.");
 
   py::class_<PeerMemory, std::shared_ptr<PeerMemory>>(
-      m, "PeerMemory", "One rank's part of memory on devices that the ranks of a node can all reach.")
+      m, "PeerMemory", "One rank's part of device memory that all ranks of a node can access.")
       .def(py::init(&allocate), py::arg("device"), py::arg("bytes"), py::arg("file") = false)
       .def_property_readonly("address", [](const PeerMemory& self) { return reinterpret_cast<uintptr_t>(self.own()); })
       .def("offer", [](PeerMemory& self) { return py::bytes(self.offer()); })
@@ -58,8 +59,10 @@ void bind_device(py::module_& m) {
       .def("release", &PeerMemory::release, py::call_guard<py::gil_scoped_release>())
       .def("withdraw", &PeerMemory::withdraw);
 
-  m.def("allows_direct", &allows_direct, "False if PYCOLL_CUDA_DIRECT forces host memory.");
-  py::class_<PeerTrial>(m, "PeerTrial", "Whether kernels reach the memory that peers have shared, in three steps.")
+  m.def("allows_direct", &allows_direct, "Returns False if PYCOLL_CUDA_DIRECT forces staging through host memory.");
+  py::class_<PeerTrial>(
+      m, "PeerTrial",
+      "A test of whether kernels can access the memory that peers have shared: prepare, transfer, verify.")
       .def(py::init([](const PeerMemory& memory, std::vector<int> names, int rank, double seconds) {
              return PeerTrial(memory, std::move(names), rank, Deadline::after(seconds));
            }),

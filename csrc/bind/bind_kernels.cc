@@ -80,20 +80,22 @@ py::list algorithm_rows() {
 }  // namespace
 
 void bind_kernels(py::module_& m) {
-  m.def("simd", [] { return std::string(kernels::simd()); }, "The instruction set of the kernels in use.");
-  m.def("select_simd", &kernels::select_simd, py::arg("name"), "Another one from now on, to compare them.");
+  m.def("simd", [] { return std::string(kernels::simd()); }, "Returns the instruction set of the kernels in use.");
+  m.def("select_simd", &kernels::select_simd, py::arg("name"),
+        "Switches the kernels to the named instruction set, so that the sets can be compared.");
   py::class_<CudaContext>(m, "CudaContext").def(py::init()).def("enter", &CudaContext::enter);
   m.def("codec_threads", &codec_threads);
   m.def("set_codec_threads", &set_codec_threads, py::arg("threads"));
   m.def("checksum", &checksum<kernels::checksum64>, py::arg("bytes"),
-        "64 bits, the same for the same bytes on any machine.");
+        "Returns a 64-bit checksum that is the same on every machine.");
   m.def("encode_delta", &encode_delta, py::arg("base"), py::arg("next"), py::arg("width"), py::arg("patch"));
   m.def("apply_delta", &apply_delta, py::arg("base"), py::arg("patch"), py::arg("width"), py::arg("sign"));
   m.def("block_digest", &checksum<kernels::block_digest>, py::arg("bytes"));
   m.def("add_product", &add_product, py::arg("out").noconvert(), py::arg("a"), py::arg("b"), py::arg("is_transposed"));
   m.def("find_reflections", &find_reflections, py::arg("sketch"));
   m.def("algorithms", &algorithm_names, py::arg("kind"));
-  m.def("algorithm_rows", &algorithm_rows, "The registry, as (name, collective, two_levels, uniform).");
+  m.def("algorithm_rows", &algorithm_rows,
+        "Returns the registered algorithms, each as (name, collective, two_levels, uniform).");
 }
 
 }  // namespace pycoll::bind

@@ -23,7 +23,7 @@ std::vector<py::bytes> allgather(Membership& self, const std::string& mine, doub
 void bind_membership(py::module_& m) {
   const auto unlocked = py::call_guard<py::gil_scoped_release>();
   py::class_<Membership, std::shared_ptr<Membership>>(m, "Membership",
-                                                      "Who is left of the ranks that a transport joined.")
+                                                      "Tracks which of a transport's original ranks are still members.")
       .def(py::init<std::shared_ptr<Transport>>(), py::arg("transport"))
       .def_property_readonly("generation", &Membership::generation)
       .def_property_readonly("members", &Membership::members)

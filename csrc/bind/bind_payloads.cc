@@ -47,7 +47,7 @@ class PyPayloads {
               uint32_t stream, uint64_t index, int weight, const std::array<float, 2>& rule) const {
     const Borrowed in = floats_for(codec, x), to = borrow(wire, DType::u8);
     const std::optional<Borrowed> kept = residual_of(residual, in);
-    const codec::Moment moment{step, stream, index, {rule[0], rule[1]}};
+    const codec::EncodeContext moment{step, stream, index, {rule[0], rule[1]}};
     run(in, [&](OnCallersStream& payloads) {
       payloads->encode(codec, in.buffer(), kept ? kept->buffer() : Buffer{}, moment,
                        parts_of(payloads, codec, parts, in, to), weight);

@@ -49,18 +49,20 @@ py::list schedule_events(const predict::Schedule& self) {
 }  // namespace
 
 void bind_predict(py::module_& m) {
-  py::class_<predict::Schedule>(m, "Schedule", "What one rank would do in a collective over TCP.")
+  py::class_<predict::Schedule>(m, "Schedule", "The recorded steps that one rank would take in a collective over TCP.")
       .def(py::init(&record_schedule), py::arg("kind"), py::arg("count"), py::arg("dtype"), py::arg("algo"),
            py::arg("codec"), py::arg("nodes"), py::arg("per_node"), py::arg("round_trip"), py::arg("rank"),
            py::arg("per_host"), py::arg("link"), py::arg("sites") = std::vector<int>())
       .def_property_readonly("algo", [](const predict::Schedule& self) { return std::string(name_of(self.algo)); })
       .def("__len__", [](const predict::Schedule& self) { return self.events.size(); })
-      .def("events", &schedule_events, "Each as (kind, peer or number of the task, bytes or its count, ticket).")
+      .def("events", &schedule_events,
+           "Returns the steps, each as (kind, peer or task number, bytes or the task's count, ticket).")
       .def("timing", &schedule_timing, py::arg("latency"), py::arg("bandwidth"), py::arg("spread"), py::arg("inside"),
-           py::arg("tasks"), "Seconds, those of kernels, and bytes that leave the node.")
+           py::arg("tasks"),
+           "Returns estimates of (total seconds, seconds in kernels, bytes per rank that leave the node).")
       .def_static("replay", &replay_schedules, py::arg("schedules"), py::arg("latency"), py::arg("bandwidth"),
                   py::arg("spread"), py::arg("inside"), py::arg("tasks"),
-                  "As timing(), from the schedules of all ranks.");
+                  "Returns the same estimates as timing(), by simulating the schedules of all ranks.");
 }
 
 }  // namespace pycoll::bind

@@ -40,9 +40,12 @@ class StreamMark {
 }  // namespace
 
 void bind_stream_mark(py::module_& m) {
-  py::class_<StreamMark>(m, "StreamMark", "What the calling thread's streams of these arrays have been given so far.")
+  py::class_<StreamMark>(
+      m, "StreamMark",
+      "CUDA events that mark the work enqueued so far on the calling thread's streams of these arrays.")
       .def(py::init<const std::vector<py::object>&>(), py::arg("arrays"))
-      .def("hold_up", &StreamMark::hold_up, "The calling thread's streams of the arrays wait for that.");
+      .def("hold_up", &StreamMark::hold_up,
+           "Makes the calling thread's streams of the arrays wait for the marked work.");
 }
 
 }  // namespace pycoll::bind

@@ -105,23 +105,27 @@ void drop(TcpLink& link, uint32_t inbox) {
 void bind_tcp(py::module_& m) {
   const auto unlocked = py::call_guard<py::gil_scoped_release>();
   m.def("own_hosts", &tcp::own_hosts, py::arg("interfaces"),
-        "Addresses of this machine, the most promising first; of the interfaces \"eth0,eth1\", or of any.");
-  py::class_<TcpLink, std::shared_ptr<TcpLink>>(m, "TcpLink", "What the groups of some ranks share that talk over TCP.")
+        "Returns this machine's addresses, the most promising first. `interfaces`, such as \"eth0,eth1\", restricts "
+        "them to those interfaces; if it is empty, all are used.");
+  py::class_<TcpLink, std::shared_ptr<TcpLink>>(
+      m, "TcpLink", "The TCP endpoint and connections that the groups of a set of ranks share.")
       .def(py::init(&make_link), py::arg("key"), py::arg("rank"), py::arg("size"), py::arg("silence"), py::arg("hosts"),
            py::arg("tls") = py::none())
       .def_property_readonly("rank", &TcpLink::rank)
       .def_property_readonly("size", &TcpLink::size)
       .def_property_readonly("port", &TcpLink::port)
-      .def_property_readonly("round_trip", &TcpLink::round_trip, "Seconds, there and back, to the farthest rank.")
+      .def_property_readonly("round_trip", &TcpLink::round_trip,
+                             "The round-trip time to the farthest neighbour, in seconds.")
       .def("round_trip_to", &TcpLink::round_trip_to, py::arg("rank"))
       .def("ping", &TcpLink::ping)
       .def_property_readonly(
           "refused", [](TcpLink& link) { return link.acceptor().refused(); },
-          "Connections and datagrams that brought no valid proof, or none in time.")
+          "The number of connections and datagrams that failed to authenticate, or to do so in time.")
       .def_property_readonly("carried", &TcpLink::carried, "A number that changes while data move.")
       .def_property("lingers", &TcpLink::lingers, &TcpLink::set_lingers,
-                    "Whether its end waits until what it has sent has arrived.")
-      .def("forbid_plaintext", &TcpLink::forbid_plaintext, "NCCL is not to carry the data of its groups between nodes.")
+                    "Whether the link waits, before the process exits, until the data that it has sent have arrived.")
+      .def("forbid_plaintext", &TcpLink::forbid_plaintext,
+           "Forbids NCCL to carry the data of this link's groups between nodes.")
       .def("connect", &connect, py::arg("places"), py::arg("interfaces"), py::arg("first_new") = 0)
       .def("grow", of_part(&TcpLink::roster, &tcp::Roster::grow), py::arg("size"))
       .def("is_covered_by", of_part(&TcpLink::roster, &tcp::Roster::is_covered_by), py::arg("ranks"))

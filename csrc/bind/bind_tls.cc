@@ -14,7 +14,7 @@ template <class Call>
 auto with_os_errors(Call call) {
   try {
     return call();
-  } catch (const tcp::Socket::Broken& broken) {
+  } catch (const tcp::Socket::SocketError& broken) {
     errno = broken.error;
     PyErr_SetFromErrno(PyExc_OSError);
     throw py::error_already_set();

@@ -85,10 +85,9 @@ void bind_trace(py::module_& m) {
       .def_readwrite("paused", &Trace::paused);
   m.def("describe_event", &describe_event, py::arg("event"));
   m.def("set_alarm", &trace::set_alarm, py::arg("socket"));
-  m.def(
-      "silences", &silences,
-      "The latest silence of each rank: its number, its host, \"silent\", \"heard\" or \"lost\", seconds, and how many "
-      "it has had.");
+  m.def("silences", &silences,
+        "Returns each rank's latest period of silence as (rank, host, state, seconds, number of silences so far). The "
+        "state is \"silent\", \"heard\" or \"lost\".");
   m.attr("KINDS") = names_of_all<Kind>(kKinds);
   m.attr("ALGOS") = names_of_all<Algo>(algo::algo_count());
   m.attr("DTYPES") = names_of_all<DType>(kDTypes);

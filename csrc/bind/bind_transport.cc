@@ -39,7 +39,7 @@ class Part {
   }
 
  private:
-  const Birth birth_;
+  const ForkDetector birth_;
   std::shared_ptr<Segment> segment_;
   size_t offset_, bytes_, mark_;
 };
@@ -96,13 +96,14 @@ void bind_transport(py::module_& m) {
       .def_property_readonly("fd", &Segment::fd)
       .def_property_readonly("bytes", &Segment::bytes);
 
-  py::class_<Part>(m, "Part", py::buffer_protocol(), "One rank's part of a segment; arrays made from it keep it.")
+  py::class_<Part>(m, "Part", py::buffer_protocol(), "One rank's part of a segment. Arrays that view it keep it alive.")
       .def(py::init<std::shared_ptr<Segment>, size_t, size_t, size_t>(), py::arg("segment"), py::arg("offset"),
            py::arg("bytes"), py::arg("mark"))
       .def_buffer(&Part::buffer);
 
-  py::class_<Member>(m, "Member",
-                     "One rank: what messages call it, its host, its process (pid 0: a thread of this one).")
+  py::class_<Member>(
+      m, "Member",
+      "A rank's identity: its world rank, its host and its process (pid 0 means a thread of this process).")
       .def(py::init(&member), py::arg("world_rank"), py::arg("host"), py::arg("pid") = 0, py::arg("started") = 0,
            py::arg("weight") = 1, py::arg("program") = 0);
 
@@ -121,8 +122,10 @@ void bind_transport(py::module_& m) {
           },
           py::arg("name"))
       .def(py::init<>())
-      .def("compress", &compress_buffer, py::arg("data"), "Empty if the data do not shrink.")
-      .def_static("decompress", &decompress_buffer, py::arg("data"), py::arg("out"), "False if the data are damaged.")
+      .def("compress", &compress_buffer, py::arg("data"),
+           "Returns the compressed data, or empty bytes if they do not shrink.")
+      .def_static("decompress", &decompress_buffer, py::arg("data"), py::arg("out"),
+                  "Decompresses into `out`. Returns False if the data are damaged.")
       .def_property_readonly("saved_bytes", &Compressor::saved_bytes);
 
   py::class_<Transport, std::shared_ptr<Transport>>(m, "Transport")
@@ -132,7 +135,8 @@ void bind_transport(py::module_& m) {
       .def_property_readonly("name", &Transport::name)
       .def("transfer", &transfer, py::arg("peer"), py::arg("data"), py::arg("sends"), py::arg("seconds"));
 
-  py::class_<ShmTransport, Transport, std::shared_ptr<ShmTransport>>(m, "ShmTransport", "Ranks that share memory.")
+  py::class_<ShmTransport, Transport, std::shared_ptr<ShmTransport>>(m, "ShmTransport",
+                                                                     "A transport between ranks that share memory.")
       .def(py::init<std::shared_ptr<Segment>, int, std::vector<Member>, int>(), py::arg("segment"), py::arg("rank"),
            py::arg("members"), py::arg("cores"))
       .def_static("segment_bytes", &ShmTransport::segment_bytes, py::arg("size"), py::arg("has_other_nodes") = false,

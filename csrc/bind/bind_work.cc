@@ -26,18 +26,20 @@ void bind_work(py::module_& m) {
                                               "An operation under way, as returned by a call with wait=False.")
       .def("__repr__", &PyWork::text)
       .def("wait", &PyWork::wait, py::arg("timeout") = py::none(),
-           "Waits until the operation is done, at most `timeout` seconds (none: as long as the operation's own "
-           "deadline). Of arrays on a CUDA device: until all is enqueued there; the current stream then waits for "
-           "it.\n\n"
+           "Waits until the operation is done, at most `timeout` seconds (None: until the operation's own deadline). "
+           "For arrays on a CUDA device, it waits until all work is enqueued there; the current stream then waits for "
+           "that work.\n\n"
            "Raises the operation's error, or Timeout if `timeout` passed first; the operation then goes on.")
       .def("synchronize", &PyWork::synchronize, py::arg("timeout") = py::none(),
-           "As wait, and for arrays on a CUDA device until the result is there.")
-      .def("done", &PyWork::done, "True if the operation has ended, well or not. Never waits.")
+           "Waits like wait(), and for arrays on a CUDA device also until the device has written the result.")
+      .def("done", &PyWork::done, "Returns True if the operation has succeeded or failed. Never waits.")
       .def("_when_done", &PyWork::when_done, py::arg("call"),
-           "Calls `call()` once the operation has ended, well or not: on the thread that ends it, so it must be short.")
-      .def("_deliver_by", &PyWork::deliver_by, py::arg("call"), "As _when_done, but it starts no receive's timeout.")
+           "Calls `call()` once the operation has succeeded or failed. It runs on the thread that ends the operation, "
+           "so it must be short.")
+      .def("_deliver_by", &PyWork::deliver_by, py::arg("call"),
+           "Registers a callback like _when_done, but does not start a receive's timeout.")
       .def_property_readonly("source", &PyWork::source,
-                             "Of a receive: the rank that sent the message; None until it has come.")
+                             "The rank that sent a received message, or None until the message has arrived.")
       .def("result", &PyWork::result,
            "Waits, then returns the array that holds the result; raises the operation's error.")
       .def("exception", &PyWork::exception, "Waits, then returns the operation's error, or None.");

@@ -29,8 +29,8 @@ std::optional<CudaArray> residual_of(Object residual, const CudaArray& x) {
   return kept;
 }
 
-std::optional<size_t> encode(const Codec& codec, Object in, Object out, Object residual, const codec::Moment& moment,
-                             uintptr_t stream) {
+std::optional<size_t> encode(const Codec& codec, Object in, Object out, Object residual,
+                             const codec::EncodeContext& moment, uintptr_t stream) {
   const CudaArray x(in, "x", "<f4", Access::read), wire(out, "wire", "|u1", Access::write);
   const auto lost = residual_of(residual, x);
   const size_t most = codec.most_bytes(x.count);
@@ -119,33 +119,32 @@ void bind_cuda_codec(py::module_& module) {
          uintptr_t stream) { return encode(codec, x, wire, residual, {step, rank, index}, stream); },
       py::arg("codec"), py::arg("x"), py::arg("wire"), py::arg("residual") = py::none(), py::arg("step") = 0,
       py::arg("rank") = 0, py::arg("index") = 0, py::arg("stream") = 0,
-      "Writes x, or x + residual, into wire (uint8, with room for codec.most_bytes); residual becomes what is lost. "
-      "Returns the bytes of the wire, or None where only its header has them: of top-k that is not exact.");
+      "Encodes x, or x + residual, into wire (uint8, with room for codec.most_bytes); residual becomes the encoding "
+      "error. Returns the encoded size in bytes, or None for inexact top-k, whose size is only in the header.");
   module.def(
       "decode_into", [](Object out, Object wire, uintptr_t stream) { decode(cuda::decode_into, out, wire, stream); },
       py::arg("out"), py::arg("wire"), py::arg("stream") = 0,
-      "out = wire. Waits for the stream: nothing is written before the wire has been checked.");
+      "Decodes wire into out. Waits for the stream, since nothing is written before the wire has been checked.");
   module.def(
       "decode_add", [](Object acc, Object wire, uintptr_t stream) { decode(cuda::decode_add, acc, wire, stream); },
-      py::arg("acc"), py::arg("wire"), py::arg("stream") = 0, "acc += wire, likewise.");
+      py::arg("acc"), py::arg("wire"), py::arg("stream") = 0,
+      "Decodes wire and adds it to acc. Waits for the stream, like decode_into.");
   module.def("header", &header, py::arg("wire"), py::arg("stream") = 0,
-             "The 32 bytes that a wire begins with, unchecked. Waits for the stream.");
-  module.def(
-      "check", &check, py::arg("wire"), py::arg("stream") = 0,
-      "The number of elements that a wire holds. Raises TransportError if it is not as an encoder wrote it. Waits "
-      "for the stream.");
+             "Returns the wire's 32-byte header, unchecked. Waits for the stream.");
+  module.def("check", &check, py::arg("wire"), py::arg("stream") = 0,
+             "Validates a wire and returns its number of elements. Raises TransportError if it is damaged. Waits for "
+             "the stream.");
   module.def(
       "select_topk", &select_topk, py::arg("x"), py::arg("k"), py::arg("index"), py::arg("value"), py::arg("kept"),
       py::arg("residual") = py::none(), py::arg("stream") = 0,
-      "index (int32) and value become the k entries of x, or of x + residual, of largest magnitude, in ascending "
-      "order of their indices; residual becomes x + residual, and 0 for what was selected. Returns min(k, "
-      "count). kept (int32[2]) makes the next selection of the same array faster; zeros before the first one.");
+      "Writes the k entries of largest magnitude of x, or of x + residual, to index (int32) and value, in ascending "
+      "order of their indices. residual becomes x + residual, with 0 for the selected entries. Returns min(k, count). "
+      "kept (int32[2]) speeds up the next selection from the same array, and must be zeros before the first one.");
   module.def("add_product", &add_product, py::arg("out"), py::arg("a"), py::arg("b"), py::arg("is_transposed"),
-             py::arg("stream") = 0, "out += a @ b, or a.T @ b, with the bits of the CPU's kernel.");
-  module.def(
-      "follow", &follow, py::arg("stream"), py::arg("other"), py::arg("array"),
-      "What `stream` is given from now on runs behind what `other` has been given. Both are of the device that has "
-      "`array`.");
+             py::arg("stream") = 0, "Adds a @ b, or a.T @ b, to out. The result is bitwise equal to the CPU kernel's.");
+  module.def("follow", &follow, py::arg("stream"), py::arg("other"), py::arg("array"),
+             "Makes later work on `stream` wait for the work enqueued on `other` so far. Both streams belong to the "
+             "device that holds `array`.");
 }
 
 }  // namespace pycoll::bind

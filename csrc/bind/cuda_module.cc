@@ -48,23 +48,23 @@ void reduce_all(uintptr_t dst, const std::vector<uintptr_t>& srcs, size_t count,
 
 PYBIND11_MODULE(_cuda, module) {
   module.doc() =
-      "Kernels on a CUDA device. Of reduce_all, addresses are integers, as from tensor.data_ptr(), and "
-      "dtypes are named as in f32, bf16, i64; of the others, arrays have a __cuda_array_interface__. A call is "
-      "enqueued "
-      "on `stream` (a cudaStream_t, 0 is the default) and returns; those that wait say so.";
+      "Kernels on a CUDA device. reduce_all takes addresses as integers, as from tensor.data_ptr(), and dtype names "
+      "such as f32, bf16, i64; the other functions take arrays with a __cuda_array_interface__. A call is enqueued on "
+      "`stream` (a cudaStream_t, 0 is the default) and returns; those that wait say so.";
   bind::translate_errors();
   set_device_runtime(&cuda_runtime());
   codec::set_chunk_codecs(&codec::cuda_chunk_codecs());
   codec::set_device_codecs(&codec::cuda_codecs());
   module.attr("RUNTIME_VERSION") = kernels::cuda::runtime_version();
   module.def("device_count", &kernels::cuda::device_count,
-             "Visible CUDA devices. Raises DeviceError, naming what is missing, if there is no driver or no device.");
+             "Returns the number of visible CUDA devices. Raises DeviceError, naming what is missing, if there is no "
+             "driver or no device.");
   module.def("describe_device", &kernels::cuda::describe_device, py::arg("device"),
-             "A sentence with its name and compute capability.");
+             "Returns a sentence with the device's name and compute capability.");
   module.def("why_no_kernels", &kernels::cuda::why_no_kernels, py::arg("device"),
-             "A sentence if the device is too old for the kernels; else empty.");
+             "Returns an explanation if the device is too old for the kernels, and otherwise an empty string.");
   module.def("reduce_all", &reduce_all, py::arg("dst"), py::arg("srcs"), py::arg("count"), py::arg("dtype"),
              py::arg("op") = "sum", py::arg("divisor") = 1, py::arg("stream") = 0,
-             "dst[i] = (srcs[0][i] op srcs[1][i] op ...) / divisor, rounded once; dst may be one of srcs.");
+             "Computes dst[i] = (srcs[0][i] op srcs[1][i] op ...) / divisor, rounded once; dst may be one of srcs.");
   bind::bind_cuda_codec(module);
 }

@@ -160,7 +160,7 @@ void CurrentStreams::add(const Borrowed& array) {
   }
 }
 
-CurrentStreams::Held CurrentStreams::hold_up(const DeviceEvent& event, Device device) const {
+CurrentStreams::StreamMatch CurrentStreams::hold_up(const DeviceEvent& event, Device device) const {
   bool all = !lacks_stream_, same = true;
   std::set<DeviceRuntime::Stream> streams;
   const auto note = [&](DeviceRuntime::Stream now, DeviceRuntime::Stream before) {
@@ -175,7 +175,7 @@ CurrentStreams::Held CurrentStreams::hold_up(const DeviceEvent& event, Device de
   }
   if (of_torch_) note(torch_stream(device), *of_torch_);
   for (const auto stream : streams) event.hold_up(stream);
-  return !all ? Held::some : same ? Held::same : Held::others;
+  return !all ? StreamMatch::some : same ? StreamMatch::same : StreamMatch::others;
 }
 
 bool CurrentStreams::defer_reuse() const {

@@ -38,11 +38,11 @@ class CurrentStreams {
  public:
   // The result of hold_up(). `some` means that an array has no stream. `others` means that all have one, but not all
   // the same as in add().
-  enum class Held { some, others, same };
+  enum class StreamMatch { some, others, same };
 
   void add(const Borrowed& array);
   // Makes the later work of these streams wait for the event. `device` must be the thread's current device.
-  Held hold_up(const DeviceEvent& event, Device device) const;
+  StreamMatch hold_up(const DeviceEvent& event, Device device) const;
   // Makes the allocator defer the reuse of freed arrays until the current stream is done. Returns false if it cannot;
   // only torch's can.
   bool defer_reuse() const;

@@ -208,7 +208,7 @@ int MPIABI_Wait(void*, void*) {
 #pragma GCC visibility pop
 
 PYBIND11_MODULE(_jax, m) {
-  m.doc() = "pycoll under JAX's collectives.";
+  m.doc() = "A backend that runs JAX's collectives on pycoll.";
   m.def("is_loaded", [] { return is_loaded; });
   m.def("attach", [](py::object all, py::object function) {
     world.communicator = all.release().cast<Communicator*>();

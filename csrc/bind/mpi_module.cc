@@ -179,7 +179,7 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
   m.doc() = "MPI for pycoll: bootstrap and the message transport.";
   bind::translate_errors();
   py::module_::import("pycoll._core");  // registers Transport, Member and the error classes
-  m.def("world", [] { return handle_of(MPI_COMM_WORLD); }, "The handle of MPI_COMM_WORLD.");
+  m.def("world", [] { return handle_of(MPI_COMM_WORLD); }, "Returns the handle of MPI_COMM_WORLD.");
   const auto unlocked = py::call_guard<py::gil_scoped_release>();
   py::class_<MpiState>(m, "State", py::module_local())
       .def_readonly("is_initialized", &MpiState::is_initialized)
@@ -199,7 +199,8 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
   m.def("allgather", &allgather, py::arg("handle"), py::arg("mine"), py::arg("seconds"));
 
   // A link is never destroyed, because MPI still uses it during finalization.
-  py::class_<MpiLink, std::unique_ptr<MpiLink, py::nodelete>>(m, "Link", "What the groups of some MPI ranks share.")
+  py::class_<MpiLink, std::unique_ptr<MpiLink, py::nodelete>>(m, "Link",
+                                                              "The MPI state that the groups of a set of ranks share.")
       .def(py::init(&make_link), py::arg("handle"), py::arg("seconds"), py::arg("silence"))
       .def_property_readonly("handle", [](const MpiLink& link) { return handle_of(link.comm()); })
       .def_property_readonly("rank", &MpiLink::rank)

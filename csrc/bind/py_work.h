@@ -42,7 +42,7 @@ struct PyWork {
   std::string site = {};  // the call's location in the user's program
   double since = Deadline::now();
   bool unheeded = false;  // The user made the call, and has not waited for it or polled it yet.
-  Birth birth;
+  ForkDetector birth;
 
   PyWork() = default;
   PyWork(PyWork&&) = default;
@@ -124,16 +124,16 @@ struct PyWork {
     if (const auto error = work->exception()) std::rethrow_exception(error);
     if (!work->end()) return;
     const OnDevice on(device);
-    using Held = CurrentStreams::Held;
-    const Held held = on_host ? Held::some : streams.hold_up(*work->end(), device);
-    if (held == Held::some) {
+    using StreamMatch = CurrentStreams::StreamMatch;
+    const StreamMatch held = on_host ? StreamMatch::some : streams.hold_up(*work->end(), device);
+    if (held == StreamMatch::some) {
       const bool has_own = seconds < Work::kForever;
       const py::gil_scoped_release unlocked;
       work->end()->wait(Deadline::after(has_own ? deadline.left() : ordering->due->left() + kKernelAbortSeconds), name);
       work->check_end();
     }
     // An allocator reuses memory in the order of the call's stream, which must not overtake the operation.
-    if (ordering->kept && (held != Held::others || streams.defer_reuse())) release();
+    if (ordering->kept && (held != StreamMatch::others || streams.defer_reuse())) release();
   }
 };
 

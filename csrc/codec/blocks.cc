@@ -54,7 +54,7 @@ class BlockCodec final : public Dense {
     return sizeof(WireHeader) + kernels::quantized_bytes(format_.grid, blocks_.block, count);
   }
 
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override {
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override {
     const size_t count = in.size(), bytes = most_bytes(count) - sizeof(WireHeader);
     std::byte* const payload = wire.data() + sizeof(WireHeader);
     kernels::quantize({.grid = format_.grid,

@@ -26,7 +26,7 @@ class Identity final : public Dense {
   std::string describe() const override { return "identity"; }
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + 4 * count; }
 
-  size_t encode(std::span<const float> in, float* residual, const Moment&, Bytes wire) const override {
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext&, Bytes wire) const override {
     const Bytes payload = wire.subspan(sizeof(WireHeader), in.size_bytes());
     const auto* const x = reinterpret_cast<const std::byte*>(in.data());
     if (residual) {
@@ -52,7 +52,7 @@ class Cast final : public Dense {
   std::string describe() const override { return concat("cast ", name_of(dtype_of(format_))); }
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + 2 * count; }
 
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override {
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override {
     const Bytes payload = wire.subspan(sizeof(WireHeader), 2 * in.size());
     kernels::halve(dtype_of(format_), in.data(), residual, in.size(), payload.data(), moment.rule);
     return seal(wire, {.codec = uint8_t(id()), .format = uint8_t(format_), .count = in.size(), .bytes = payload.size()},

@@ -127,7 +127,7 @@ void WireReader::decode(kernels::Store store, std::span<float> out, const std::s
   });
 }
 
-size_t Codec::round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+size_t Codec::round_trip(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire,
                          float* decoded) const {
   const size_t bytes = encode(in, residual, moment, wire);
   WireReader(wire).decode(kernels::Store::into, {decoded, in.size()}, "of this rank");

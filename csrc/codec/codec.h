@@ -1,6 +1,6 @@
 // A codec compresses arrays of float32. Encoders know their parameters; decoders need the header alone.
 //
-// The same input, residual and Moment give the same bytes on every instruction set and on CUDA.
+// The same input, residual and EncodeContext give the same bytes on every instruction set and on CUDA.
 #pragma once
 #include <cstdint>
 #include <memory>
@@ -13,7 +13,7 @@
 namespace pycoll::codec {
 
 // The inputs of an encoding besides its arrays. The first three make up the Philox counter of random numbers.
-struct Moment {
+struct EncodeContext {
   uint64_t step = 0;    // number of the operation
   uint32_t stream = 0;  // the rank, where ranks must differ
   uint64_t index = 0;   // the position of the first element in the whole array
@@ -60,9 +60,9 @@ class Codec {
   }
   // Encodes `in` plus the residual, if there is one, into `wire`, and returns the bytes of header and payload. The
   // residual becomes the encoding error. `residual` is null or as long as `in`, and `wire` has most_bytes().
-  virtual size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const = 0;
+  virtual size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const = 0;
   // Calls encode(), and writes the decoded payload to `decoded`, which may be `in`. Some encoders get that for free.
-  virtual size_t round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+  virtual size_t round_trip(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire,
                             float* decoded) const;
 };
 

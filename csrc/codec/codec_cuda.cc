@@ -54,8 +54,8 @@ device::DenseWire wire_of(const Dense& codec, size_t count, Bytes wire) {
   return {wire.data(), words_of(header_for(codec, count)), count};
 }
 
-size_t encode_dense(const Dense& codec, std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
-                    Stream stream) {
+size_t encode_dense(const Dense& codec, std::span<const float> in, float* residual, const EncodeContext& moment,
+                    Bytes wire, Stream stream) {
   const Blocks blocks = codec.parameters();
   const device::DenseWire to = wire_of(codec, in.size(), wire);
   if (has_blocks(blocks.format)) {
@@ -140,7 +140,7 @@ WireHeader checked(ConstBytes wire, size_t count, const std::string& source, Str
   check_header(header, wire.size(), count, source);
   if (is_sparse(header) && !has_valid_length(header)) refuse(wire, count, source, stream);
   const ConstBytes payload = payload_of(header, wire);
-  const device::Findings found =
+  const device::PayloadCheckResult found =
       CodecId(header.codec) == CodecId::topk
           ? device::check_topk(sparse_of(header, payload), stream)
           : device::check(payload.data(), payload.size(), is_sparse(header) ? 0 : scales_of(header), stream);
@@ -154,8 +154,8 @@ WireHeader checked(ConstBytes wire, size_t count, const std::string& source, Str
 
 }  // namespace
 
-std::optional<size_t> encode(const Codec& codec, std::span<const float> in, float* residual, const Moment& moment,
-                             Bytes wire, Stream stream) {
+std::optional<size_t> encode(const Codec& codec, std::span<const float> in, float* residual,
+                             const EncodeContext& moment, Bytes wire, Stream stream) {
   const size_t most = codec.most_bytes(in.size());
   if (const auto* dense = dynamic_cast<const Dense*>(&codec))
     return encode_dense(*dense, in, residual, moment, wire, stream);

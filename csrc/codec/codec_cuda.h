@@ -15,8 +15,8 @@ using kernels::cuda::Stream;
 
 // Runs Codec::encode with the default FeedbackRule. `wire` has most_bytes(). Returns the wire's length, or nothing for
 // an approximate TopK, whose length only its header has.
-std::optional<size_t> encode(const Codec& codec, std::span<const float> in, float* residual, const Moment& moment,
-                             Bytes wire, Stream stream);
+std::optional<size_t> encode(const Codec& codec, std::span<const float> in, float* residual,
+                             const EncodeContext& moment, Bytes wire, Stream stream);
 
 // Returns a wire's header, unchecked, after waiting for the stream. Raises TransportError if the wire is shorter.
 WireHeader header_of(ConstBytes wire, Stream stream);

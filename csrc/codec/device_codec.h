@@ -16,7 +16,7 @@ class DeviceCodecs {
 
   // Encode and decode the wires of codec.h. `residual` is null or as long as `in`. decode() waits until the wire is
   // checked.
-  virtual void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
+  virtual void encode(const Codec& codec, ConstBuffer in, float* residual, const EncodeContext& moment, Bytes wire,
                       Stream stream) = 0;
   virtual void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream stream) = 0;
 

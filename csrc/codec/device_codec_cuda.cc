@@ -22,7 +22,7 @@ device::RandomEntries entries_of(Draw draw, ConstBuffer values) {
 
 class CudaCodecs final : public DeviceCodecs {
  public:
-  void encode(const Codec& codec, ConstBuffer in, float* residual, const Moment& moment, Bytes wire,
+  void encode(const Codec& codec, ConstBuffer in, float* residual, const EncodeContext& moment, Bytes wire,
               Stream stream) override {
     cuda::encode(codec, {floats(in).data, in.count}, residual, moment, wire, stream);
   }

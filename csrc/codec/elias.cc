@@ -30,7 +30,7 @@ WireHeader Elias::header(size_t count) const {
   return {.codec = uint8_t(id()), .count = count, .bytes = layout(count).bytes(), .parameter = words_};
 }
 
-size_t Elias::round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+size_t Elias::round_trip(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire,
                          float* decoded) const {
   const WireHeader front = header(in.size());
   const Bytes payload = wire.subspan(sizeof(WireHeader), front.bytes);

@@ -16,10 +16,10 @@ class Elias final : public Codec {
   Properties properties() const override { return {.allreduce = Allreduce::coarse}; }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + layout(count).bytes(); }
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override {
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override {
     return round_trip(in, residual, moment, wire, nullptr);
   }
-  size_t round_trip(std::span<const float> in, float* residual, const Moment& moment, Bytes wire,
+  size_t round_trip(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire,
                     float* decoded) const override;
 
   kernels::EliasLayout layout(size_t count) const { return {words_, count}; }

@@ -156,7 +156,7 @@ void Payloads::for_parts(std::span<const Part> parts, const std::function<void(P
 }
 
 // The receiver knows only the longest that a wire can be, so a shorter one is padded.
-void Payloads::encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire,
+void Payloads::encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const EncodeContext& moment, Bytes wire,
                            Buffer decoded) {
   if (is_half(in.dtype)) {
     const Buffer widened = floats_in(sum_, in.count);
@@ -179,8 +179,8 @@ void Payloads::encode_part(const Codec& codec, ConstBuffer in, Buffer residual, 
   if (residual.data && codec.properties().selects_globally) drop_non_finite(residual);
 }
 
-void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
-                      int weight, Buffer decoded) {
+void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, EncodeContext moment,
+                      std::span<const Part> parts, int weight, Buffer decoded) {
   const auto kernels = fused(codec);
   moment.rule.share = 1 / float(weight);
   if (kernels) {
@@ -192,7 +192,7 @@ void Payloads::encode(const Codec& codec, ConstBuffer in, Buffer residual, Momen
     for_parts(parts, [&](Payloads& own, const Part& part) {
       const Buffer lost = residual.data ? residual[part.range] : Buffer{};
       const Buffer values = decoded.data ? elements_of(decoded, part) : Buffer{};
-      const Moment of_part{moment.step, moment.stream, moment.index + part.range.begin, moment.rule};
+      const EncodeContext of_part{moment.step, moment.stream, moment.index + part.range.begin, moment.rule};
       if (!kernels) own.encode_part(codec, elements_of(in, part), lost, of_part, part.payload, values);
       if (lost.data && weight != 1) weigh(lost, weight);
     });

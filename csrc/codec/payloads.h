@@ -39,7 +39,7 @@ class Payloads {
   // error times `weight`. Under a bound it is divided by the weight first. Otherwise a residual with a weight must be
   // zero. moment.index is that of the first element of `in`. If `decoded` has data, it gets the decoded payloads, and
   // may be `in`.
-  void encode(const Codec& codec, ConstBuffer in, Buffer residual, Moment moment, std::span<const Part> parts,
+  void encode(const Codec& codec, ConstBuffer in, Buffer residual, EncodeContext moment, std::span<const Part> parts,
               int weight = 1, Buffer decoded = {});
   // Decode parts into `out`, or add them to the f32 `sums`, which they must cover. Both raise TransportError for a
   // corrupted wire.
@@ -67,7 +67,7 @@ class Payloads {
  private:
   std::unique_ptr<kernels::ChunkCodec> fused(const Codec& codec);
   void for_parts(std::span<const Part> parts, const std::function<void(Payloads&, const Part&)>& body);
-  void encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const Moment& moment, Bytes wire,
+  void encode_part(const Codec& codec, ConstBuffer in, Buffer residual, const EncodeContext& moment, Bytes wire,
                    Buffer decoded);
 
   const bool on_device_;

@@ -89,7 +89,7 @@ size_t RandomK::most_bytes(size_t count) const {
   return sizeof(WireHeader) + std::min(sizeof(float) * count, random_bytes(format_, entries(count)));
 }
 
-size_t RandomK::encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const {
+size_t RandomK::encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const {
   const size_t k = entries(in.size()), bytes = most_bytes(in.size()) - sizeof(WireHeader);
   const Draw draw{seed_, moment.step};
   const bool dense = bytes < random_bytes(format_, k);

@@ -31,7 +31,7 @@ class RandomK final : public Codec {
   std::string describe() const override;
   size_t most_bytes(size_t count) const override;
   // The chosen elements depend on moment.step, and not on its stream or index.
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override;
 
   size_t entries(size_t count) const override { return sparsity_.of(count); }
   uint64_t seed() const { return seed_; }

@@ -35,7 +35,7 @@ size_t SharedScale::most_bytes(size_t) const {
       "use a codec such as \"int8\"");
 }
 
-size_t SharedScale::encode(std::span<const float>, float*, const Moment&, Bytes) const {
+size_t SharedScale::encode(std::span<const float>, float*, const EncodeContext&, Bytes) const {
   return most_bytes(0);
 }
 

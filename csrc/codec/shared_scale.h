@@ -19,7 +19,7 @@ class SharedScale final : public Codec {
   std::string describe() const override;
   // These two raise InvalidArgument, because there is no scale without the other ranks.
   size_t most_bytes(size_t count) const override;
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override;
 
   int bits() const { return bits_; }
   uint32_t block() const { return block_; }

@@ -48,7 +48,7 @@ WireHeader Tiled::header(size_t count) const {
           .parameter = tiling_.entries ? tiling_.tile << 16 | tiling_.entries : tiling_.tile};
 }
 
-size_t Tiled::encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const {
+size_t Tiled::encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const {
   const WireHeader front = header(in.size());
   const Bytes payload = wire.subspan(sizeof(WireHeader), front.bytes);
   kernels::encode_tiles(layout(in.size()), in.data(), residual, payload.data(), moment.rule);

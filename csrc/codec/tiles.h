@@ -26,7 +26,7 @@ class Tiled final : public Codec {
   size_t entries(size_t count) const override { return layout(count).entries(); }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override { return sizeof(WireHeader) + layout(count).bytes(); }
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override;
 
   const kernels::Tiling& tiling() const { return tiling_; }
   kernels::TileLayout layout(size_t count) const { return {tiling_, count}; }

@@ -30,7 +30,7 @@ size_t TopK::most_bytes(size_t count) const {
   return sparse_most_bytes(count, entries(count), format_);
 }
 
-size_t TopK::encode(std::span<const float> in, float* residual, const Moment&, Bytes wire) const {
+size_t TopK::encode(std::span<const float> in, float* residual, const EncodeContext&, Bytes wire) const {
   const size_t k = entries(in.size());
   auto* const index = reinterpret_cast<uint32_t*>(selected.get(2 * k * sizeof(float)).data());
   auto* const value = reinterpret_cast<float*>(index + k);

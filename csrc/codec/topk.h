@@ -16,7 +16,7 @@ class TopK final : public Codec {
   }
   std::string describe() const override;
   size_t most_bytes(size_t count) const override;
-  size_t encode(std::span<const float> in, float* residual, const Moment& moment, Bytes wire) const override;
+  size_t encode(std::span<const float> in, float* residual, const EncodeContext& moment, Bytes wire) const override;
 
   size_t entries(size_t count) const override { return sparsity_.of(count); }
   bool exact() const { return exact_; }

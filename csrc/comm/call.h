@@ -71,7 +71,7 @@ class Ordering {
   }
 };
 
-class Passage;
+class MessageStaging;
 
 struct Call {
   Kind kind = Kind::none;  // `none` means that this rank joins a collective only to report its invalid arguments.
@@ -85,7 +85,7 @@ struct Call {
   ConstBuffer in;
   Buffer out;
   std::weak_ptr<void> owner;           // It keeps the caller's arrays alive. Without one, MPI gets copies of them.
-  Passage* passage = nullptr;          // stages a message whose arrays are on a device
+  MessageStaging* passage = nullptr;   // stages a message whose arrays are on a device
   Device device;                       // where all of the call's arrays are
   std::shared_ptr<Ordering> ordering;  // null for host arrays
   // A list of arrays that counts as one. `in` and `out` are then empty. The two lists pair up, and are equal for an

@@ -80,7 +80,7 @@ class Communicator {
   // way.
   void abort(const std::string& why);
   // Sets how long a stopped or silent peer is tolerated.
-  void set_patience(const Patience& patience) {
+  void set_patience(const PeerTimeouts& patience) {
     peers_.set_patience(patience);
     world_->peers().set_patience(patience);
   }
@@ -145,7 +145,7 @@ class Communicator {
   void announce(const Failure& failure);
   [[noreturn]] void fail();
 
-  const Birth birth_;
+  const ForkDetector birth_;
   const std::shared_ptr<Transport> node_, world_;
   const std::unique_ptr<HybridTransport> hybrid_;  // Null unless this rank has peers both on its node and on others.
   Peers& peers_;                                   // the ranks that see this rank's status

@@ -128,7 +128,7 @@ class Engine final : public Work::Driver, public WaitClock::Subscriber, public s
   Execute execute_;
   Poll poll_;
   AllCame all_came_;
-  const Birth birth_;
+  const ForkDetector birth_;
   Wakeup *const wakeup_, *const node_wakeup_;
   const int rank_, world_rank_;
   const std::shared_ptr<const trace::Trace> trace_;

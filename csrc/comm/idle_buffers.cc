@@ -27,7 +27,7 @@ struct IdleBuffers::Group {
     return was_released = true;
   }
 
-  const Birth birth;
+  const ForkDetector birth;
   std::mutex mutex;  // guards `release`
   std::function<bool()> release;
   double used = 0;

@@ -124,7 +124,7 @@ void Communicator::close() {
 
 bool Communicator::is_gone(int rank) {
   bool gone = false;
-  if (!closed_) engine_->run_here([&] { gone = world_->peers().life(rank) == Life::gone; });
+  if (!closed_) engine_->run_here([&] { gone = world_->peers().life(rank) == ProcessLiveness::gone; });
   return gone;
 }
 

@@ -108,7 +108,7 @@ class ThreadPool {
     }
   }
 
-  const Birth birth_;
+  const ForkDetector birth_;
   std::mutex mutex_;
   std::condition_variable has_work_, is_done_;
   ParallelJob* job_ = nullptr;

@@ -8,7 +8,7 @@ namespace pycoll {
 extern std::atomic<uint32_t> forks;  // the number of forks since the library was loaded
 
 // Remembers the process that created it, and so tells whether the current process is a fork of that.
-class Birth {
+class ForkDetector {
  public:
   bool in_fork() const { return forks.load(std::memory_order_relaxed) != forks_; }
 

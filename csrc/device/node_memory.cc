@@ -55,7 +55,7 @@ std::shared_ptr<Segment> share_segment(Net& net, size_t bytes) {
 
 }  // namespace
 
-struct NodeMemory::Life {
+struct NodeMemory::LivenessFlags {
   uint64_t gave_up;  // also written by the rank's kernels
   uint64_t closed;   // The rank has unmapped the others' memory.
 };
@@ -133,7 +133,7 @@ void NodeMemory::reach_peers(Net& net, Device device) {
   for (int rank = 0; rank < ranks_; ++rank) names.push_back(net.world_rank(rank));
   std::string failures;
   bool broken = false;  // A method that is merely refused is no fault: containers refuse handles.
-  for (const PeerMemory::Way way : PeerMemory::kWays) {
+  for (const PeerMemory::SharingMethod way : PeerMemory::kWays) {
     Trial trial(net);
     if (open_parts(net, trial, device, way)) {
       PeerTrial steps(*own_, names, rank_, net.deadline());
@@ -142,7 +142,7 @@ void NodeMemory::reach_peers(Net& net, Device device) {
       if (trial.run([&] { steps.verify(); })) break;
       broken = true;
     }
-    failures += concat(way == PeerMemory::Way::handle ? "; by handles: " : "; as files: ", trial.failure());
+    failures += concat(way == PeerMemory::SharingMethod::handle ? "; by handles: " : "; as files: ", trial.failure());
     if (own_) own_->close();
     barrier(net);  // All ranks have closed it.
     if (own_) own_->withdraw();
@@ -154,7 +154,7 @@ void NodeMemory::reach_peers(Net& net, Device device) {
 }
 
 // Whether every rank has opened the parts of all others.
-bool NodeMemory::open_parts(Net& net, Trial& trial, Device device, PeerMemory::Way way) {
+bool NodeMemory::open_parts(Net& net, Trial& trial, Device device, PeerMemory::SharingMethod way) {
   std::array<char, PeerMemory::kOfferBytes> offer{};
   const bool offered = trial.run([&] {
     own_ = std::make_unique<PeerMemory>(device, kPartBytes + (ranks_ > 1 ? kOutboxBytes : 0), way);
@@ -174,7 +174,7 @@ NodeMemory::~NodeMemory() {
   if (own_)
     leftovers().add(std::move(own_), [host = host_, ranks = ranks_] {
       for (int rank = 0; rank < ranks; ++rank) {
-        auto& life = *reinterpret_cast<Life*>(host->data() + size_t(rank) * kPage);
+        auto& life = *reinterpret_cast<LivenessFlags*>(host->data() + size_t(rank) * kPage);
         if (!std::atomic_ref(life.closed).load(std::memory_order_acquire)) return false;
       }
       return true;
@@ -182,8 +182,8 @@ NodeMemory::~NodeMemory() {
   leftovers().release();
 }
 
-NodeMemory::Life& NodeMemory::life(int rank) const {
-  return *reinterpret_cast<Life*>(host_->data() + size_t(rank) * kPage);
+NodeMemory::LivenessFlags& NodeMemory::life(int rank) const {
+  return *reinterpret_cast<LivenessFlags*>(host_->data() + size_t(rank) * kPage);
 }
 
 DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
@@ -191,7 +191,7 @@ DeviceMeeting NodeMemory::meeting(Deadline deadline) const {
   DeviceMeeting meeting;
   for (int rank = 0; rank < ranks_; ++rank) meeting.cells[rank] = reinterpret_cast<uint64_t*>(parts_[size_t(rank)]);
   meeting.tickets = reinterpret_cast<uint32_t*>(tickets_.own());
-  meeting.gave_up = &reinterpret_cast<Life*>(mapped_ + size_t(rank_) * kPage)->gave_up;
+  meeting.gave_up = &reinterpret_cast<LivenessFlags*>(mapped_ + size_t(rank_) * kPage)->gave_up;
   meeting.patience = uint64_t((std::min(deadline.timeout(), kMost) + kLonger) * 1e9);
   meeting.rank = uint32_t(rank_), meeting.ranks = uint32_t(ranks_), meeting.blocks = blocks_;
   return meeting;

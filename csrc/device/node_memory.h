@@ -46,10 +46,10 @@ class NodeMemory {
   bool gave_up() const;
 
  private:
-  struct Life;  // a rank's flags, in a page of host memory
-  Life& life(int rank) const;
+  struct LivenessFlags;  // a rank's flags, in a page of host memory
+  LivenessFlags& life(int rank) const;
   void reach_peers(Net& net, Device device);
-  bool open_parts(Net& net, Trial& trial, Device device, PeerMemory::Way way);
+  bool open_parts(Net& net, Trial& trial, Device device, PeerMemory::SharingMethod way);
   void divide_devices(Transport& node, Device device, Deadline deadline);
 
   const int rank_, ranks_;

@@ -18,7 +18,7 @@ constexpr double kPassing = 20;      // seconds that passing descriptors may tak
 struct PeerMemory::Offer {
   int64_t process;
   uint64_t address;              // in that process, whose other threads may be ranks too
-  DeviceRuntime::Handle handle;  // with Way::file, the name of the process's inbox
+  DeviceRuntime::Handle handle;  // with SharingMethod::file, the name of the process's inbox
 
   void put(const InboxName& inbox) { std::memcpy(handle.data(), &inbox, sizeof inbox); }
   InboxName inbox() const {
@@ -28,9 +28,9 @@ struct PeerMemory::Offer {
   }
 };
 
-PeerMemory::PeerMemory(Device device, size_t bytes, Way way) : device_(device), bytes_(bytes), way_(way) {
+PeerMemory::PeerMemory(Device device, size_t bytes, SharingMethod way) : device_(device), bytes_(bytes), way_(way) {
   const OnDevice on(device);
-  if (way == Way::file) {
+  if (way == SharingMethod::file) {
     const DeviceRuntime::File file = device_runtime().allocate_file(bytes);
     own_ = file.memory, descriptor_ = file.descriptor;
   } else {
@@ -49,7 +49,7 @@ PeerMemory::~PeerMemory() {
 void PeerMemory::release() {
   if (!own_) return;
   const OnDevice on(device_, std::nothrow);
-  if (way_ == Way::file) {
+  if (way_ == SharingMethod::file) {
     device_runtime().unmap_file(own_, bytes_);
     ::close(descriptor_);
   } else {
@@ -62,7 +62,7 @@ std::string PeerMemory::offer() {
   static_assert(sizeof(Offer) == kOfferBytes);
   const OnDevice on(device_);
   Offer offer{getpid(), reinterpret_cast<uint64_t>(own_), {}};
-  if (way_ == Way::file) {
+  if (way_ == SharingMethod::file) {
     offer.put(inbox_.emplace().name());
   } else {
     shared_ = true;  // Only handles need this, since a file's memory stays while it is mapped.
@@ -79,13 +79,13 @@ void PeerMemory::open(const std::vector<std::string>& offers) {
                     " bytes, wanted ", sizeof(Offer));
     std::memcpy(&all[rank], offers[rank].data(), sizeof(Offer));
   }
-  if (way_ == Way::file) open_files(all);
+  if (way_ == SharingMethod::file) open_files(all);
   std::vector<std::byte*> parts;
   auto opened = opened_.begin();
   for (const Offer& offer : all) {
     if (offer.process == getpid()) {
       parts.push_back(reinterpret_cast<std::byte*>(offer.address));
-    } else if (way_ == Way::file) {
+    } else if (way_ == SharingMethod::file) {
       parts.push_back(*opened++);
     } else {
       opened_.push_back(device_runtime().open(offer.handle));
@@ -118,7 +118,7 @@ void PeerMemory::close() {
   if (opened_.empty()) return;
   const OnDevice on(device_, std::nothrow);
   for (std::byte* const memory : opened_)
-    way_ == Way::file ? device_runtime().unmap_file(memory, bytes_) : device_runtime().close(memory);
+    way_ == SharingMethod::file ? device_runtime().unmap_file(memory, bytes_) : device_runtime().close(memory);
   opened_.clear();
 }
 

@@ -13,11 +13,11 @@ namespace pycoll {
 class PeerMemory {
  public:
   // How a part is shared: by a CUDA IPC handle or, where the driver refuses those, by a file descriptor.
-  enum class Way { handle, file };
-  static constexpr Way kWays[] = {Way::handle, Way::file};
+  enum class SharingMethod { handle, file };
+  static constexpr SharingMethod kWays[] = {SharingMethod::handle, SharingMethod::file};
 
   // Allocates this rank's part, filled with zeros.
-  PeerMemory(Device device, size_t bytes, Way way = Way::handle);
+  PeerMemory(Device device, size_t bytes, SharingMethod way = SharingMethod::handle);
   ~PeerMemory();
   PeerMemory(const PeerMemory&) = delete;
   PeerMemory& operator=(const PeerMemory&) = delete;
@@ -45,9 +45,9 @@ class PeerMemory {
 
   const Device device_;
   const size_t bytes_;
-  const Way way_;
+  const SharingMethod way_;
   std::byte* own_ = nullptr;
-  int descriptor_ = -1;                   // the part's descriptor, with Way::file
+  int descriptor_ = -1;                   // the part's descriptor, with SharingMethod::file
   std::optional<DescriptorInbox> inbox_;  // receives the descriptors of the other parts
   bool shared_ = false;                   // others may have it open
   std::vector<std::byte*> parts_, opened_;

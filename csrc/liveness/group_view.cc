@@ -134,7 +134,7 @@ int GroupView::first_lost(std::span<const Observation> observations) const {
   return first ? first->member : -1;
 }
 
-Sight GroupView::sight(int member, const Health& health) const {
+MemberLiveness GroupView::sight(int member, const Health& health) const {
   if (at(member).departure == Departure::went_on || (health.state == PeerState::detached && !has_left(member)))
     return {false, true, kNever};
   if (has_left(member) || health.has_ended()) return {true};

@@ -103,7 +103,7 @@ class GroupView {
   bool is_witness_of(int member, int other) const {
     return other == (member + 1) % size() || member == (other + 1) % size();
   }
-  Sight sight(int member, const Health& health) const;
+  MemberLiveness sight(int member, const Health& health) const;
   // Returns the member that was lost first, since others may only have exited because of it, or -1 if none is lost.
   int first_lost(std::span<const Observation> observations) const;
 

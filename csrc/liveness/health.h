@@ -50,7 +50,7 @@ struct Health {
 };
 
 // A member's liveness, as a group reports it to the consensus.
-struct Sight {
+struct MemberLiveness {
   bool dead = false;
   bool silent = false;
   double silence = 0;  // seconds for which it has been silent

@@ -13,7 +13,7 @@ void Reconnect::handle(const Path& event, double now) {
 void Reconnect::handle(const Created& event, double now) {
   Entry& entry = peers_[event.id.rank].entries[event.id.number];
   entry.first = event.first;
-  require(entry, Need::down, now, event.first == Dialer::self ? 0 : 2 * head_start_);
+  require(entry, DialReason::down, now, event.first == Dialer::self ? 0 : 2 * head_start_);
   advance(event.id.rank, now);
 }
 
@@ -27,7 +27,7 @@ void Reconnect::handle(const PhaseChanged& event, double now) {
   if (std::exchange(entry.phase, event.phase) == event.phase) return;
   if (event.phase == Phase::unused) satisfy(event.id, entry);
   if (event.phase == Phase::down)
-    require(entry, Need::down, now, event.id.is_control() && peer.path.is_neighbour ? 0 : timers::kAfterBreak);
+    require(entry, DialReason::down, now, event.id.is_control() && peer.path.is_neighbour ? 0 : timers::kAfterBreak);
   if (event.phase == Phase::open) {
     entry.attempts = entry.timeouts = 0;
     peer.loses_large_packets = false;
@@ -44,7 +44,7 @@ void Reconnect::handle(const Attached& event, double now) {
   if (was_forgotten && event.dialer == Dialer::self)
     for (auto& [number, other] : peer.entries)
       if (other.phase == Phase::open && std::max(other.attached, other.progressed) < entry.since - timers::kSample)
-        require(other, Need::maybe_forgotten, now);
+        require(other, DialReason::maybe_forgotten, now);
   if (event.id.is_control()) peer.dialer = event.dialer;
   entry.is_dialing &= event.dialer == Dialer::peer;
   satisfy(event.id, entry);
@@ -69,7 +69,7 @@ void Reconnect::handle(const DialFailed& event, double now) {
 
 void Reconnect::handle(const DialRequested& event, double now) {
   Entry& entry = at(event.id);
-  require(entry, Need::down, now);
+  require(entry, DialReason::down, now);
   entry.due = now;
   entry.is_requested = true;
   advance(event.id.rank, now);
@@ -80,15 +80,16 @@ void Reconnect::handle(const Sampled& event, double now) {
   Peer& peer = peers_.at(event.id.rank);
   Entry& entry = at(event.id);
   if (entry.phase != Phase::open && entry.phase != Phase::greeting) return;
-  const Need before = entry.need;
+  const DialReason before = entry.need;
   if (event.has_progressed) entry.progressed = now;
   entry.probing_since = event.probes > 0 && !event.has_progressed ? std::min(entry.probing_since, now) : kNever;
   if (event.retransmits >= timers::kStalledRetransmits ||
       now - entry.probing_since > timers::kStalledProbe + peer.round_trips()) {
     entry.stalled = now;
-    require(entry, Need::stalled, now);
+    require(entry, DialReason::stalled, now);
   } else if (entry.phase == Phase::open && event.retransmits == 0 && !entry.is_requested &&
-             (entry.need == Need::stalled || (entry.need == Need::maybe_forgotten && event.has_progressed))) {
+             (entry.need == DialReason::stalled ||
+              (entry.need == DialReason::maybe_forgotten && event.has_progressed))) {
     entry.stalled = -kNever;
     satisfy(event.id, entry);
   }
@@ -97,7 +98,7 @@ void Reconnect::handle(const Sampled& event, double now) {
     const double waited = now - entry.attached - peer.round_trips();
     peer.loses_large_packets |= waited > timers::kFirstDial / 2;
     if (waited > std::min(timers::kFirstDial * double(1 + entry.attempts), timers::kLongestDial / 2))
-      require(entry, Need::stalled, now);
+      require(entry, DialReason::stalled, now);
   }
   if (entry.need != before) advance(event.id.rank, now);
 }
@@ -111,8 +112,8 @@ void Reconnect::handle(Tick, double now) {
   }
 }
 
-void Reconnect::require(Entry& entry, Need need, double now, double delay) {
-  if (std::exchange(entry.need, std::max(entry.need, need)) != Need::none) return;
+void Reconnect::require(Entry& entry, DialReason need, double now, double delay) {
+  if (std::exchange(entry.need, std::max(entry.need, need)) != DialReason::none) return;
   entry.since = now;
   entry.due = now + delay;
 }
@@ -123,7 +124,7 @@ void Reconnect::cancel(ConnectionId id, Entry& entry) {
 
 void Reconnect::satisfy(ConnectionId id, Entry& entry) {
   cancel(id, entry);
-  entry.need = Need::none;
+  entry.need = DialReason::none;
   entry.is_requested = false;
 }
 
@@ -131,7 +132,7 @@ void Reconnect::advance(int rank, double now) {
   Peer& peer = peers_.at(rank);
   peer.due = kNever;
   for (auto& [number, entry] : peer.entries)
-    if (entry.need != Need::none && entry.phase != Phase::unused && peer.path.addresses > 0)
+    if (entry.need != DialReason::none && entry.phase != Phase::unused && peer.path.addresses > 0)
       peer.due = std::min(peer.due, advance({rank, number}, peer, entry, now));
   deadline_ = std::min(deadline_, peer.due);
 }
@@ -191,7 +192,7 @@ bool Reconnect::prefers_own_dial(int rank, double seconds) const {
 // After a break of the control connection, an outage is the likelier reason.
 bool Reconnect::has_dialed_in_vain(ConnectionId id, double now) const {
   const Entry& entry = at(id);
-  return (id.is_data() || entry.attached == -kNever) && entry.need != Need::none && entry.attempts > 0 &&
+  return (id.is_data() || entry.attached == -kNever) && entry.need != DialReason::none && entry.attempts > 0 &&
          entry.due != kNever && now - entry.since > head_start_;
 }
 
@@ -199,7 +200,8 @@ std::vector<int> Reconnect::parkable(double now) const {
   std::vector<int> ranks;
   for (const auto& [rank, peer] : peers_) {
     const auto is_settled = [now, least = timers::kLeastUse + peer.round_trips()](const auto& each) {
-      return each.second.phase == Phase::open && each.second.need == Need::none && now - each.second.attached > least;
+      return each.second.phase == Phase::open && each.second.need == DialReason::none &&
+             now - each.second.attached > least;
     };
     if (!peer.path.is_neighbour && !peer.path.is_suspected && std::ranges::all_of(peer.entries, is_settled))
       ranks.push_back(rank);

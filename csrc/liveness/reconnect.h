@@ -44,7 +44,7 @@ class Reconnect {
     Dialer dialer;
   };
   // The dial has got through, and its TLS handshake has begun.
-  struct Securing {
+  struct TlsStarted {
     ConnectionId id;
   };
   struct DialFailed {
@@ -88,7 +88,7 @@ class Reconnect {
   void handle(const Created& event, double now);
   void handle(const PhaseChanged& event, double now);
   void handle(const Attached& event, double now);
-  void handle(const Securing& event, double) { at(event.id).is_securing = true; }
+  void handle(const TlsStarted& event, double) { at(event.id).is_securing = true; }
   void handle(const DialFailed& event, double now);
   void handle(const DialRequested& event, double now);
   void handle(const Sampled& event, double now);
@@ -98,7 +98,7 @@ class Reconnect {
   double next_deadline() const { return deadline_; }
   std::vector<Action> take_actions() { return std::exchange(actions_, {}); }
 
-  bool needs_socket(ConnectionId id) const { return at(id).need != Need::none; }
+  bool needs_socket(ConnectionId id) const { return at(id).need != DialReason::none; }
   // Whether to refuse a peer's dial in favour of this rank's own, whose hello left `seconds` ago.
   bool prefers_own_dial(int rank, double seconds) const;
   // Whether a dial from the peer suggests that dials to it are blocked.
@@ -109,10 +109,10 @@ class Reconnect {
 
  private:
   // Why a connection needs a socket. The first two reasons can go away by themselves.
-  enum class Need : uint8_t { none, stalled, maybe_forgotten, down };
+  enum class DialReason : uint8_t { none, stalled, maybe_forgotten, down };
   struct Entry {
     Phase phase = Phase::down;
-    Need need = Need::none;
+    DialReason need = DialReason::none;
     Dialer first = Dialer::self;
     bool is_dialing = false, is_requested = false;  // The latter means that one end has asked the other to dial.
     bool is_securing = false;                       // The latest dial has begun its TLS handshake.
@@ -133,7 +133,7 @@ class Reconnect {
 
   const Entry& at(ConnectionId id) const { return peers_.at(id.rank).entries.at(id.number); }
   Entry& at(ConnectionId id) { return peers_.at(id.rank).entries.at(id.number); }
-  static void require(Entry& entry, Need need, double now, double delay = 0);
+  static void require(Entry& entry, DialReason need, double now, double delay = 0);
   void cancel(ConnectionId id, Entry& entry);
   void satisfy(ConnectionId id, Entry& entry);
   void advance(int rank, double now);

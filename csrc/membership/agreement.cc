@@ -17,22 +17,23 @@ void Agreement::begin(Network& network) {
   for (int rank = 0; !gossip_ && rank < size(); ++rank) {
     if (rank == consensus_.rank()) continue;
     network.listen_to(rank);
-    network.send(rank, LetterKind::came, "");
+    network.send(rank, MembershipMessageKind::came, "");
   }
   consensus_.begin();
   post(network);
 }
 
-void Agreement::on_received(Network& network, int from, LetterKind kind, const std::string& bytes, double now) {
+void Agreement::on_received(Network& network, int from, MembershipMessageKind kind, const std::string& bytes,
+                            double now) {
   waiting_.note_arrival(from);
   // An answer that still called the sender silent would make a rank that has just woken up go on without this one.
-  if (Sight& sight = sights_[size_t(from)]; sight.silent && !consensus_.members())
-    if (const Sight fresh = network.look_at(from); !fresh.silent && !fresh.dead) {
+  if (MemberLiveness& sight = sights_[size_t(from)]; sight.silent && !consensus_.members())
+    if (const MemberLiveness fresh = network.look_at(from); !fresh.silent && !fresh.dead) {
       sight = {};
       report(now);
     }
-  if (kind == LetterKind::consensus) consensus_.on_received(from, decode(bytes, size()));
-  if (kind != LetterKind::gossip || !gossip_) return;
+  if (kind == MembershipMessageKind::consensus) consensus_.on_received(from, decode(bytes, size()));
+  if (kind != MembershipMessageKind::gossip || !gossip_) return;
   senders_.insert(from);
   gossip_->on_received(from, bytes, consensus_);
   waiting_.note_arrivals(gossip_->came());
@@ -43,7 +44,8 @@ void Agreement::on_received(Network& network, int from, LetterKind kind, const s
 bool Agreement::post(Network& network) {
   if (!gossip_) {
     for (const Multicast& each : consensus_.take_multicasts())
-      each.to.each([&, bytes = encode(each.message)](int to) { network.send(to, LetterKind::consensus, bytes); });
+      each.to.each(
+          [&, bytes = encode(each.message)](int to) { network.send(to, MembershipMessageKind::consensus, bytes); });
     return false;
   }
   gossip_->collect(consensus_);
@@ -57,7 +59,7 @@ bool Agreement::post(Network& network) {
     turn_ = next == neighbours.above.end() ? *neighbours.above.begin() : *next;
     if (consensus_.losses().dead.contains(turn_) || !gossip_->has_news_for(turn_)) continue;
     if (!consensus_.members() && !network.has_sent(turn_)) continue;
-    network.send(turn_, LetterKind::gossip, gossip_->packet_for(turn_));
+    network.send(turn_, MembershipMessageKind::gossip, gossip_->packet_for(turn_));
     if (!consensus_.members()) return true;
   }
   return false;
@@ -69,7 +71,7 @@ void Agreement::update(Network& network, double now) {
   // The cut that has failed the group may lie between two ranks that are no neighbours.
   if (gossip_)
     for (const int rank : network.suspects()) ranks.insert(rank);
-  std::ranges::fill(sights_, Sight{});
+  std::ranges::fill(sights_, MemberLiveness{});
   ranks.each([&](int rank) {
     if (rank != consensus_.rank()) sights_[size_t(rank)] = network.look_at(rank);
   });

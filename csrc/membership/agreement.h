@@ -13,18 +13,18 @@
 namespace pycoll::elastic {
 
 // The kinds of membership messages ("letters"). See docs/internals/wire.md.
-enum class LetterKind : uint32_t { came, consensus, gathered, gossip };
+enum class MembershipMessageKind : uint32_t { came, consensus, gathered, gossip };
 
 class Agreement {
  public:
   // The interface to the transport, or to a simulator.
   struct Network {
-    virtual void send(int to, LetterKind kind, std::string bytes) = 0;
+    virtual void send(int to, MembershipMessageKind kind, std::string bytes) = 0;
     virtual void listen_to(int rank) = 0;
     // Whether all earlier letters to the rank have left.
     virtual bool has_sent(int to) = 0;
     // Returns a rank's liveness from the failure detector, which may have to connect to it.
-    virtual Sight look_at(int rank) = 0;
+    virtual MemberLiveness look_at(int rank) = 0;
     // Returns the ranks that the failure detector already suspects or has lost.
     virtual std::vector<int> suspects() = 0;
 
@@ -36,7 +36,7 @@ class Agreement {
   Agreement(int rank, Weights weights, double healing, int few = pattern::kFewRanks);
 
   void begin(Network& network);
-  void on_received(Network& network, int from, LetterKind kind, const std::string& bytes, double now);
+  void on_received(Network& network, int from, MembershipMessageKind kind, const std::string& bytes, double now);
   // update() polls the failure detector, and report() passes the result to the consensus. Call both every
   // poll_interval(), once all letters that have arrived were handled.
   void update(Network& network, double now);
@@ -58,7 +58,7 @@ class Agreement {
   Consensus consensus_;
   Waiting waiting_;
   std::optional<Gossip> gossip_;
-  std::vector<Sight> sights_;
+  std::vector<MemberLiveness> sights_;
   Ranks senders_, detours_;  // who has sent gossip, and who gets it besides the neighbours
   double first_report_ = liveness::kNever;
   int turn_ = -1;                      // the neighbour that has got the last packet

@@ -35,7 +35,7 @@ void Mailbox::listen(int peer) {
   }
 }
 
-void Mailbox::send(int to, uint32_t generation, Letter::Kind kind, std::string bytes) {
+void Mailbox::send(int to, uint32_t generation, MembershipMessage::Kind kind, std::string bytes) {
   Outgoing& letter = outgoing_.emplace_back(Outgoing{to, {generation, kind, bytes.size()}, std::move(bytes), 0, 0});
   try {
     if (letter.body.empty()) {
@@ -67,7 +67,7 @@ void Mailbox::move_on() {
   outgoing_.remove_if([](const Outgoing& letter) { return letter.sent; });
 }
 
-std::optional<Letter> Mailbox::take_from(int peer) {
+std::optional<MembershipMessage> Mailbox::take_from(int peer) {
   Incoming& incoming = incoming_.at(peer);
   const Wakeup* const wakeup = transport_->wakeup();
   if (incoming.broken || (wakeup && !wakeup->may_be_done(incoming.ticket))) return {};
@@ -88,12 +88,12 @@ std::optional<Letter> Mailbox::take_from(int peer) {
     incoming.broken = true;
     return {};
   }
-  Letter letter{peer, incoming.header.generation, incoming.header.kind, std::move(incoming.body)};
+  MembershipMessage letter{peer, incoming.header.generation, incoming.header.kind, std::move(incoming.body)};
   listen(peer);
   return letter;
 }
 
-std::optional<Letter> Mailbox::take() {
+std::optional<MembershipMessage> Mailbox::take() {
   if (Wakeup* const wakeup = transport_->wakeup()) wakeup->move();
   move_on();
   for (size_t i = 0; i < incoming_.size(); ++i) {
@@ -104,7 +104,7 @@ std::optional<Letter> Mailbox::take() {
   return {};
 }
 
-std::optional<Letter> Mailbox::next(double seconds) {
+std::optional<MembershipMessage> Mailbox::next(double seconds) {
   const size_t unsent = outgoing_.size();
   if (auto letter = take()) return letter;
   if (outgoing_.size() < unsent) return {};  // The caller may have waited for that alone.
@@ -117,7 +117,7 @@ std::optional<Letter> Mailbox::next(double seconds) {
     return {};
   }
   wakeup->prepare();
-  std::optional<Letter> letter = take();
+  std::optional<MembershipMessage> letter = take();
   wakeup->wait(letter || outgoing_.size() < unsent ? 0 : seconds);
   return letter ? std::move(letter) : take();
 }

@@ -11,8 +11,8 @@
 
 namespace pycoll::elastic {
 
-struct Letter {
-  using Kind = LetterKind;
+struct MembershipMessage {
+  using Kind = MembershipMessageKind;
   int from;
   uint32_t generation;
   Kind kind;
@@ -24,18 +24,18 @@ class Mailbox {
   explicit Mailbox(std::shared_ptr<Transport> transport);
 
   // Sends a letter without blocking. Letters to one rank arrive in order while both live and this one calls next().
-  void send(int to, uint32_t generation, Letter::Kind kind, std::string bytes);
+  void send(int to, uint32_t generation, MembershipMessage::Kind kind, std::string bytes);
   // Starts receiving from a peer, whose letters wait until then.
   void listen_to(int peer);
   // Whether all letters to the rank have left, so that none depends on further calls of next().
   bool has_sent(int to) const;
   // Waits up to `seconds` for the next letter. It may return nullopt earlier.
-  std::optional<Letter> next(double seconds);
+  std::optional<MembershipMessage> next(double seconds);
 
  private:
   struct Header {
     uint32_t generation;
-    Letter::Kind kind;
+    MembershipMessage::Kind kind;
     uint64_t bytes;
   };
   struct Incoming {
@@ -52,8 +52,8 @@ class Mailbox {
     bool header_sent = false, sent = false;
   };
 
-  std::optional<Letter> take();
-  std::optional<Letter> take_from(int peer);
+  std::optional<MembershipMessage> take();
+  std::optional<MembershipMessage> take_from(int peer);
   void listen(int peer);
   void move_on();
 

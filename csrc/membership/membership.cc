@@ -40,10 +40,10 @@ std::string Membership::name_of(int rank) const {
 }
 
 // Returns the next letter of this generation. Those of the last one are answered here, and older ones dropped.
-std::optional<Letter> Membership::next(double seconds) {
-  const auto due = [this](const Letter& letter) { return letter.generation <= generation_; };
+std::optional<MembershipMessage> Membership::next(double seconds) {
+  const auto due = [this](const MembershipMessage& letter) { return letter.generation <= generation_; };
   const auto kept = std::find_if(early_.begin(), early_.end(), due);
-  std::optional<Letter> letter;
+  std::optional<MembershipMessage> letter;
   if (kept != early_.end()) {
     letter = std::move(*kept);
     early_.erase(kept);
@@ -60,7 +60,7 @@ std::optional<Letter> Membership::next(double seconds) {
   return {};
 }
 
-void Membership::hear_late(const Letter& letter) {
+void Membership::hear_late(const MembershipMessage& letter) {
   const int from = last_ ? place_of(letter.from, last_->members) : -1;
   const bool is_agreement = letter.kind == Kind::consensus || letter.kind == Kind::gossip;
   if (from < 0 || letter.generation != last_->generation || !is_agreement) {
@@ -80,12 +80,13 @@ Ranks Membership::others() const {
 }
 
 // A process that a debugger holds is waited for until the deadline.
-Sight Membership::Election::look_at(int place) {
+MemberLiveness Membership::Election::look_at(int place) {
   Peers& peers = owner.transport_->peers();
   const int rank = members[size_t(place)];
-  const Life life = peers.life(rank);
-  const bool silent = life == Life::silent || (life == Life::stopped && agreement.waiting().has_expired());
-  return {life == Life::gone, silent, silent ? peers.silence(rank) : 0};
+  const ProcessLiveness life = peers.life(rank);
+  const bool silent =
+      life == ProcessLiveness::silent || (life == ProcessLiveness::stopped && agreement.waiting().has_expired());
+  return {life == ProcessLiveness::gone, silent, silent ? peers.silence(rank) : 0};
 }
 
 std::vector<int> Membership::Election::suspects() {
@@ -159,7 +160,7 @@ void Membership::decide(Election& election, Deadline deadline, bool optional) {
       rest(pause);
       is_drained = false;
     }
-    const std::optional<Letter> letter = next(is_drained ? poll_seconds : 0);
+    const std::optional<MembershipMessage> letter = next(is_drained ? poll_seconds : 0);
     is_drained = !letter;
     if (is_drained || letter->kind == Kind::gathered) continue;
     agreement.on_received(election, place_of(letter->from, members_), letter->kind, letter->bytes, Deadline::now());
@@ -241,13 +242,14 @@ std::map<int, std::string> Membership::exchange(const Ranks& to, const std::stri
       // awaited one waits for. The next agreement keeps it if it is heard again by then.
       for (const int place : partners) {
         const int rank = members_[size_t(place)];
-        const Life life = transport_->peers().life(rank);
-        if (life == Life::silent || (life == Life::gone && is_open(place))) begin_anew(rank, "was lost");
+        const ProcessLiveness life = transport_->peers().life(rank);
+        if (life == ProcessLiveness::silent || (life == ProcessLiveness::gone && is_open(place)))
+          begin_anew(rank, "was lost");
       }
       PYCOLL_CHECK_AS(Timeout, !deadline.passed(), "shrink: ", name_of(transport_->rank()), " timed out waiting for ",
                       name_of(members_[size_t(*awaited)]));
     }
-    std::optional<Letter> letter = next(poll_seconds);
+    std::optional<MembershipMessage> letter = next(poll_seconds);
     if (!letter) continue;
     const int sender = letter->from;
     if (letter->kind != Kind::gathered) {

@@ -43,7 +43,7 @@ class Membership {
   std::vector<std::string> allgather(const std::string& mine, Deadline deadline);
 
  private:
-  using Kind = Letter::Kind;
+  using Kind = MembershipMessage::Kind;
   // The agreement of one generation, connected to the transport.
   struct Election final : Agreement::Network {
     Election(Membership& owner, Agreement begun)
@@ -53,7 +53,7 @@ class Membership {
     }
     void listen_to(int place) override { owner.mailbox_.listen_to(members[size_t(place)]); }
     bool has_sent(int to) override { return owner.mailbox_.has_sent(members[size_t(to)]); }
-    Sight look_at(int place) override;
+    MemberLiveness look_at(int place) override;
     std::vector<int> suspects() override;
 
     Membership& owner;
@@ -63,8 +63,8 @@ class Membership {
   };
 
   int place_of(int rank, const std::vector<int>& members) const;
-  std::optional<Letter> next(double seconds);
-  void hear_late(const Letter& letter);
+  std::optional<MembershipMessage> next(double seconds);
+  void hear_late(const MembershipMessage& letter);
   void decide(Election& election, Deadline deadline, bool optional);
   Ranks others() const;
   std::map<int, std::string> exchange(const Ranks& to, const std::string& bytes, const Ranks& from, Deadline deadline);
@@ -79,7 +79,7 @@ class Membership {
   std::vector<int> members_;
   // The last agreement, kept to answer members that have not learned its result.
   std::optional<Election> last_;
-  std::deque<Letter> early_;                         // letters for a step that this rank has not reached
+  std::deque<MembershipMessage> early_;              // letters for a step that this rank has not reached
   std::map<int, std::deque<std::string>> gathered_;  // by member, the allgather payloads not yet consumed
   uint64_t dropped_ = 0;
   bool has_strays_ = false;

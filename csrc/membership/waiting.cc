@@ -6,7 +6,7 @@ namespace pycoll::elastic {
 
 // The first deadline counts for all who hear of it. Else the rank whose deadline it was would be the only one to miss
 // the late rank, and might be left out in its place.
-RankBits Waiting::too_late(const Consensus& consensus, const std::vector<Sight>& sights) const {
+RankBits Waiting::too_late(const Consensus& consensus, const std::vector<MemberLiveness>& sights) const {
   RankBits late(int(sights.size()));
   for (int rank = 0; expired_ && rank < int(sights.size()); ++rank) late.insert(rank);
   for (const auto& [rank, report] : consensus.losses().reports)
@@ -14,7 +14,7 @@ RankBits Waiting::too_late(const Consensus& consensus, const std::vector<Sight>&
   return late.without(came_);
 }
 
-void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) const {
+void Waiting::report(Consensus& consensus, const std::vector<MemberLiveness>& sights) const {
   const int size = int(sights.size());
   const RankBits late = too_late(consensus, sights);
   RankBits silent(size);
@@ -22,7 +22,7 @@ void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) con
   bool overdue = false;
   for (int rank = 0; rank < size; ++rank) {
     if (rank == consensus.rank()) continue;
-    const Sight& sight = sights[size_t(rank)];
+    const MemberLiveness& sight = sights[size_t(rank)];
     if (sight.dead || consensus.losses().dead.contains(rank)) {
       dead.insert(rank);
       continue;
@@ -33,7 +33,7 @@ void Waiting::report(Consensus& consensus, const std::vector<Sight>& sights) con
   consensus.find(std::move(dead), {0, std::move(silent), overdue});
 }
 
-void Waiting::update(Consensus& consensus, const std::vector<Sight>& sights, double now) {
+void Waiting::update(Consensus& consensus, const std::vector<MemberLiveness>& sights, double now) {
   report(consensus, sights);
   for (const auto& [rank, report] : consensus.losses().reports)
     if (Seen& seen = seen_[rank]; seen.version != report.version) seen = {report.version, now};
@@ -51,7 +51,7 @@ void Waiting::update(Consensus& consensus, const std::vector<Sight>& sights, dou
   }
 }
 
-bool Waiting::gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const {
+bool Waiting::gives_up(const Consensus& consensus, const std::vector<MemberLiveness>& sights, double now) const {
   if (!cut_off_since_ || now - *cut_off_since_ < liveness::timers::kNoQuorum) return false;
   if (expired_) return true;
   Losses lasting{consensus.losses().dead, {}};

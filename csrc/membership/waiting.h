@@ -11,7 +11,7 @@
 
 namespace pycoll::elastic {
 
-using liveness::Sight;
+using liveness::MemberLiveness;
 
 class Waiting {
  public:
@@ -26,11 +26,11 @@ class Waiting {
   bool has_expired() const { return expired_; }
 
   // Returns the ranks that have not arrived, although this rank's deadline or another's has passed.
-  RankBits too_late(const Consensus& consensus, const std::vector<Sight>& sights) const;
+  RankBits too_late(const Consensus& consensus, const std::vector<MemberLiveness>& sights) const;
   // Reports each rank's liveness to the consensus. Call it every few milliseconds.
-  void update(Consensus& consensus, const std::vector<Sight>& sights, double now);
+  void update(Consensus& consensus, const std::vector<MemberLiveness>& sights, double now);
   // Whether this rank has no quorum, and waiting will not bring one. Call it after update(), with the same arguments.
-  bool gives_up(const Consensus& consensus, const std::vector<Sight>& sights, double now) const;
+  bool gives_up(const Consensus& consensus, const std::vector<MemberLiveness>& sights, double now) const;
 
  private:
   struct Seen {
@@ -38,7 +38,7 @@ class Waiting {
     double since = 0;
   };
 
-  void report(Consensus& consensus, const std::vector<Sight>& sights) const;
+  void report(Consensus& consensus, const std::vector<MemberLiveness>& sights) const;
 
   double healing_;
   RankBits came_;

@@ -36,9 +36,11 @@ bool Link::hears_majority_beyond(int ranks) {
   return detector_.hears_majority_beyond(ranks);
 }
 
-Life Link::life_of(int rank) const {
+ProcessLiveness Link::life_of(int rank) const {
   const liveness::Health health = health_of(rank);
-  return health.is_lost() ? Life::gone : health.is_silent() ? Life::silent : Life::alive;
+  return health.is_lost()     ? ProcessLiveness::gone
+         : health.is_silent() ? ProcessLiveness::silent
+                              : ProcessLiveness::alive;
 }
 
 bool Link::take_turn_to_ask(int rank) {

@@ -50,7 +50,7 @@ struct LinkAddress {
 // group's inbox.
 class Link {
  public:
-  using Life = pycoll::Life;
+  using ProcessLiveness = pycoll::ProcessLiveness;
 
   Link(int rank, int size, liveness::Timeouts timeouts)
       : detector_(rank, size, timeouts), size_(size), rank_(rank), timeouts_(timeouts) {}
@@ -74,7 +74,7 @@ class Link {
   // Waits briefly until all notes have been sent.
   virtual void flush() = 0;
   // Returns a rank's liveness, and periodically sends `question` to one on another host. `silent` means suspected.
-  virtual Life look_at(int rank, const Note& question) = 0;
+  virtual ProcessLiveness look_at(int rank, const Note& question) = 0;
   // Returns the address that failed and the likely cause if the rank cannot be reached, otherwise "".
   virtual std::string trouble(int) { return ""; }
   // Records that something has arrived from the rank, which proves it alive.
@@ -105,7 +105,7 @@ class Link {
   virtual void carry_out(const liveness::Detector::Action&) {}
   virtual bool is_transferring() const { return false; }
   liveness::Health health_of(int rank) const { return detector_.health(rank, Deadline::now()); }
-  Life life_of(int rank) const;
+  ProcessLiveness life_of(int rank) const;
   // Rate-limits questions to a rank: returns true at most once every timers::kQuestion.
   bool take_turn_to_ask(int rank);
   // Delivers a note to its group. Returns true if `answer` is to be sent back.

@@ -53,20 +53,20 @@ struct alignas(64) FirstFailure {
 };
 
 // Whether another process runs, as far as that is known. gone: it has ended, or takes part no more.
-enum class Life { alive, gone, stopped, silent };
+enum class ProcessLiveness { alive, gone, stopped, silent };
 
 // How error messages describe a rank's end.
 inline constexpr const char* kLeft = "left (its communicator was closed or its process is exiting)";
 inline constexpr const char* kDied = "exited or was killed";
 
 // The timeouts for unresponsive ranks in a group that survives losses.
-struct Patience {
+struct PeerTimeouts {
   double stopped, silent;  // seconds, for a rank of this node and for one of another
   bool needs_quorum;       // A wait fails only if a quorum is connected; otherwise it waits for one.
 };
 
 // The times at which data last arrived at a peer and from it, as Deadline::now(), or 0 if unknown.
-struct Moved {
+struct LastTransferTimes {
   double sent = 0, received = 0;
 
   double last() const { return std::max(sent, received); }
@@ -154,7 +154,7 @@ class Peers {
   // deadline.
   virtual bool is_overdue(Deadline deadline) { return deadline.passed(); }
   // Returns when point-to-point data last moved to and from the rank. Nothing counts while it is silent.
-  virtual Moved messages_moved(int /*rank*/) const { return {}; }
+  virtual LastTransferTimes messages_moved(int /*rank*/) const { return {}; }
   // The start time of a wait, and how many collectives this rank had begun by then.
   struct WaitBegin {
     double time = 0;
@@ -170,12 +170,12 @@ class Peers {
   virtual void set_group(Peers* /*group*/, const std::vector<int>& /*ranks*/) {}
   // Sets the timeouts for unresponsive ranks. Without them, only the deadline reveals a stopped rank of this node
   // (SIGSTOP), and ranks of other nodes get their link's timeout.
-  virtual void set_patience(const Patience&) {}
+  virtual void set_patience(const PeerTimeouts&) {}
   // Whether the peer's process is stopped (SIGSTOP, a debugger), as far as that is known.
   virtual bool stopped(int rank) const { return rank < 0; }
   // Returns a rank's own liveness, whatever else has failed. `gone` is certain. `silent` means unheard for longer than
   // the timeout, and ends once the rank is heard again.
-  virtual Life life(int rank) { return has_left(rank) ? Life::gone : Life::alive; }
+  virtual ProcessLiveness life(int rank) { return has_left(rank) ? ProcessLiveness::gone : ProcessLiveness::alive; }
   // Returns the seconds for which a rank has been silent or stopped; 0 if it is not, infinite if it will never be heard
   // again.
   virtual double silence(int) { return 0; }

@@ -82,21 +82,21 @@ bool RemotePeers::stopped(int rank) const {
 
 // The end of a rank of this node is taken from the link where possible, so that it comes after the rank's last notes.
 // The link also knows of a live rank that was expelled.
-Life RemotePeers::life(int rank) {
+ProcessLiveness RemotePeers::life(int rank) {
   link_.poll();
   if (rank == this->rank()) return Peers::life(rank);
   if (on_this_node(rank))
-    if (const Life life = node_->life(node_rank_[size_t(rank)]);
-        links_ == View::Links::polled || (life != Life::gone && !health(rank).has_ended()))
+    if (const ProcessLiveness life = node_->life(node_rank_[size_t(rank)]);
+        links_ == View::Links::polled || (life != ProcessLiveness::gone && !health(rank).has_ended()))
       return life;
   if (!has_left(rank)) link_.look_at(address(rank).rank, question_to(rank));
   const liveness::Health known = health(rank);
-  const liveness::Sight seen = sight(rank, known);
-  if (seen.silent) return Life::silent;
-  return seen.dead || (on_this_node(rank) && known.refused) ? Life::gone : Life::alive;
+  const liveness::MemberLiveness seen = sight(rank, known);
+  if (seen.silent) return ProcessLiveness::silent;
+  return seen.dead || (on_this_node(rank) && known.refused) ? ProcessLiveness::gone : ProcessLiveness::alive;
 }
 
-liveness::Sight RemotePeers::sight(int rank, const liveness::Health& health) const {
+liveness::MemberLiveness RemotePeers::sight(int rank, const liveness::Health& health) const {
   const std::lock_guard lock(mutex_);
   return view_.sight(rank, health);
 }
@@ -113,7 +113,7 @@ std::vector<int> RemotePeers::suspects() const {
   return ranks;
 }
 
-void RemotePeers::set_patience(const Patience& patience) {
+void RemotePeers::set_patience(const PeerTimeouts& patience) {
   const std::lock_guard lock(mutex_);
   view_.handle(View::TimeoutChanged{patience.silent, patience.needs_quorum}, Deadline::now());
 }
@@ -151,7 +151,7 @@ void RemotePeers::leave() {
 // Over a polled link, ranks of other nodes ask instead of being told.
 bool RemotePeers::awaits_leave(int rank) {
   if (links_ != View::Links::polled) return is_in_touch(rank) || view_.is_witness_of(this->rank(), rank);
-  return !has_failed() && on_this_node(rank) && node_->life(node_rank_[size_t(rank)]) != Life::gone;
+  return !has_failed() && on_this_node(rank) && node_->life(node_rank_[size_t(rank)]) != ProcessLiveness::gone;
 }
 
 bool RemotePeers::has_left(int rank) const {

@@ -32,7 +32,7 @@ class RemotePeers final : public Peers {
   void leave() override;
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   bool is_overdue(Deadline deadline) override;
-  Moved messages_moved(int rank) const override;
+  LastTransferTimes messages_moved(int rank) const override;
   double advanced(int rank, WaitBegin begin, double timeout) const override;
   void show_message(double awaited, double advanced) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
@@ -40,10 +40,10 @@ class RemotePeers final : public Peers {
   bool has_closed(int rank) const override {
     return has_left(rank) || (on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]));
   }
-  Life life(int rank) override;
+  ProcessLiveness life(int rank) override;
   double silence(int rank) override;
   std::vector<int> suspects() const override;
-  void set_patience(const Patience& patience) override;
+  void set_patience(const PeerTimeouts& patience) override;
   void exclude(int rank) override;
   bool is_excluded() const override { return excluded_; }
 
@@ -63,15 +63,15 @@ class RemotePeers final : public Peers {
     fail(end_of(rank, concat("is cut off: a connection with it broke (", why, ")")));
   }
   // Whether messages that a rank sent before its end may still come. Where that is not known, they get a grace period.
-  enum class Coming { no, yes, unknown };
-  void set_coming(std::function<Coming(int)> coming) { coming_ = std::move(coming); }
+  enum class MessagesInFlight { no, yes, unknown };
+  void set_coming(std::function<MessagesInFlight(int)> coming) { coming_ = std::move(coming); }
   // Whether some rank of another node has ended without leaving.
   bool has_lost() const { return !link_.is_calm() && first_lost() >= 0; }
   // Records that something has arrived from the rank.
   void heard(int rank);
   // Records that data have arrived here or at the rank. It is thread-safe.
-  void note_progress(int rank, Traffic traffic, Moved moved);
-  bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == Life::gone; }
+  void note_progress(int rank, Traffic traffic, LastTransferTimes moved);
+  bool has_died(int rank) { return link_.look_at(address(rank).rank, question_to(rank)) == ProcessLiveness::gone; }
 
   // Takes a peer's note; answer() fills in the reply to its question. The link calls both, on any thread.
   void on_received(const Note& note);
@@ -82,7 +82,7 @@ class RemotePeers final : public Peers {
  private:
   using View = liveness::GroupView;
   // The latest of the times that any thread has noted, as Deadline::now(). Of two at once, either may stay.
-  class Latest {
+  class LatestTime {
    public:
     double get() const { return time_.load(std::memory_order_relaxed); }
     void note(double time) {
@@ -93,7 +93,7 @@ class RemotePeers final : public Peers {
     std::atomic<double> time_{0};
   };
   struct Messages {
-    Latest sent, received;
+    LatestTime sent, received;
   };
   struct AwaitedMessage {
     double awaited = 0, advanced = 0;
@@ -124,7 +124,7 @@ class RemotePeers final : public Peers {
   View make_view() const;
   std::vector<int> node_ranks(const std::vector<int>& ranks) const;
   bool has_left(int rank) const override;
-  liveness::Sight sight(int rank, const liveness::Health& health) const;
+  liveness::MemberLiveness sight(int rank, const liveness::Health& health) const;
   bool awaits_leave(int rank);
   Note question_to(int rank) const;
   void tell_others(Note& note);
@@ -158,12 +158,12 @@ class RemotePeers final : public Peers {
   const std::vector<int> node_rank_;  // by rank; -1 for ranks of other nodes
   std::vector<int> member_at_;        // by rank of the link; -1 for non-members
   int next_ = 0;                      // the next rank to check in a wait for any source
-  std::function<Coming(int)> coming_ = [](int) { return Coming::unknown; };
+  std::function<MessagesInFlight(int)> coming_ = [](int) { return MessagesInFlight::unknown; };
   Signature agreed_;         // the signature of the last operation that all have begun
   uint32_t operations_ = 0;  // how many operations all have begun
   Round round_;
-  Latest progressed_;               // when the group's collectives last moved data, here or between other ranks
-  Latest attended_;                 // when this rank was last in a collective
+  LatestTime progressed_;           // when the group's collectives last moved data, here or between other ranks
+  LatestTime attended_;             // when this rank was last in a collective
   std::vector<Messages> messages_;  // by rank
   std::atomic<bool> excluded_{false}, relayed_{false};
   mutable std::mutex mutex_;  // It guards what follows. The link locks its own first, so is not called under this.

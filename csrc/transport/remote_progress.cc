@@ -14,7 +14,7 @@ uint32_t milliseconds_since(double time) {
 
 }  // namespace
 
-void RemotePeers::note_progress(int rank, Traffic traffic, Moved moved) {
+void RemotePeers::note_progress(int rank, Traffic traffic, LastTransferTimes moved) {
   if (traffic == Traffic::p2p) {
     messages_[size_t(rank)].sent.note(moved.sent);
     messages_[size_t(rank)].received.note(moved.received);
@@ -60,7 +60,7 @@ std::optional<RemotePeers::Report> RemotePeers::report_of(int rank) const {
 }
 
 // The kernel of a stopped rank goes on sending and acknowledging for a while.
-Moved RemotePeers::messages_moved(int rank) const {
+LastTransferTimes RemotePeers::messages_moved(int rank) const {
   if (!link_.is_calm() && health(rank).is_silent()) return {};
   return {messages_[size_t(rank)].sent.get(), messages_[size_t(rank)].received.get()};
 }

@@ -97,7 +97,7 @@ void RemotePeers::check_node(const std::vector<int>& awaited, const std::functio
     bool coming = false;
     for (int peer = 0; peer < size() && !coming; ++peer)
       coming = peer != rank() && on_this_node(peer) && (any || std::ranges::find(awaited, peer) != awaited.end()) &&
-               node_->life(node_rank_[size_t(peer)]) == Life::gone && is_coming(peer);
+               node_->life(node_rank_[size_t(peer)]) == ProcessLiveness::gone && is_coming(peer);
     return coming || ready();
   };
   if (any && node_->size() < size())
@@ -108,7 +108,8 @@ void RemotePeers::check_node(const std::vector<int>& awaited, const std::functio
 
 // Whether the last messages of a rank that has left or ended may still arrive.
 bool RemotePeers::is_coming(int rank) {
-  if (const Coming coming = coming_(rank); coming != Coming::unknown) return coming == Coming::yes;
+  if (const MessagesInFlight coming = coming_(rank); coming != MessagesInFlight::unknown)
+    return coming == MessagesInFlight::yes;
   const bool left_node = on_this_node(rank) && node_->has_left(node_rank_[size_t(rank)]);
   // The node knows at once that a rank has left, but only its note over the link comes behind its messages.
   const bool will_notify = left_node && !has_failed() && !has_died(rank);

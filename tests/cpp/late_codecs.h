@@ -92,8 +92,8 @@ class LateCodecs final : public codec::DeviceCodecs, public codec::ChunkCodecs {
     });
   }
 
-  void encode(const codec::Codec& codec, ConstBuffer in, float* residual, const codec::Moment& moment, Bytes wire,
-              Stream stream) override {
+  void encode(const codec::Codec& codec, ConstBuffer in, float* residual, const codec::EncodeContext& moment,
+              Bytes wire, Stream stream) override {
     device_.enqueue(stream, [=, &codec] { codec.encode(floats(in), residual, moment, wire); });
   }
   void decode(kernels::Store store, Buffer to, ConstBytes wire, const std::string& source, Stream) override {

@@ -135,7 +135,7 @@ TEST("device: f32, f16 and bf16, there and back, are the CPU's wires") {
             const device::Widen<constant(), device::Add> add{numbers, {sum.data(), count}};
             machine.run(add.blocks(), add);
           });
-          device::seal(machine, got.data(), got.size() - 32, device::Known{words_of(wanted)});
+          device::seal(machine, got.data(), got.size() - 32, device::HostHeader{words_of(wanted)});
           codec::decode_into(wanted_into, wanted, "");
           codec::decode_add(wanted_sum, wanted, "");
           CHECK(same(got, wanted), what);
@@ -160,7 +160,7 @@ TEST("device: headers are sealed over whole words or not, aligned or not") {
         for (uint32_t& word : wire) word = uint32_t(random());
         Machine machine{seed};
         auto* const at = reinterpret_cast<std::byte*>(wire.data() + begin);
-        device::seal(machine, at, count, device::Known{header});
+        device::seal(machine, at, count, device::HostHeader{header});
         const ConstBytes payload{at + words * 4, count};
         const uint32_t wanted = checksum(payload) + checksum(std::as_bytes(std::span(&blank, 1)));
         CHECK(wire[begin + 7] == wanted && wire[begin] == 1 && wire[begin + 6] == 7, "count ", count, " seed ", seed);
@@ -177,7 +177,7 @@ TEST("device: what is wrong with a payload is found") {
   const ConstBytes payload = ConstBytes(wire).subspan(32);
   const size_t scales = (count + 31) / 32;
   const auto look = [&] {
-    device::Found found;
+    device::PayloadCheckState found;
     Machine machine{1};
     device::check(machine, {payload.data(), payload.size(), scales, nullptr}, &found);
     CHECK(found.sum + uint32_t(payload.size()) == checksum(payload), "");

@@ -173,14 +173,16 @@ void check_wire(const codec::Codec& codec, ValueFormat format, std::vector<float
   std::byte* const payload = got.data() + sizeof(header);
   if (codec.id() == codec::CodecId::topk) {
     const device::SparsePayload from{payload, SparseLayout(count, header.parameter, format), format};
-    device::Found found;
+    device::PayloadCheckState found;
     device::check(machine, {payload, header.bytes, 0, &from}, &found);
     CHECK(found.faults == 0 && codec::check_of(header, found.sum + uint32_t(header.bytes)) == header.check, what);
     device::decode_sparse<device::Into>(machine, {into.data(), count}, from);
     device::decode_sparse<device::Add>(machine, {sum.data(), count}, from);
   } else {
-    device::decode_random(machine, device::Undraw<device::Into>{payload, count, header.parameter, format, into.data()});
-    device::decode_random(machine, device::Undraw<device::Add>{payload, count, header.parameter, format, sum.data()});
+    device::decode_random(machine,
+                          device::DecodeRandomK<device::Into>{payload, count, header.parameter, format, into.data()});
+    device::decode_random(machine,
+                          device::DecodeRandomK<device::Add>{payload, count, header.parameter, format, sum.data()});
   }
   CHECK(same(into, wanted_into), what);
   CHECK(same(sum, wanted_sum), what);
@@ -330,7 +332,7 @@ TEST("device: sparse entries out of their places are found, and touch nothing") 
     std::vector<std::byte> payload(wire.begin() + 32, wire.end());
     std::memcpy(&payload[at], &value, bytes);
     const device::SparsePayload from{payload.data(), layout, ValueFormat::int8};
-    device::Found found;
+    device::PayloadCheckState found;
     Machine machine{1};
     device::check(machine, {payload.data(), payload.size(), 0, &from}, &found);
     std::vector<float> out(count);

@@ -55,7 +55,7 @@ TEST("device: every codec, from its parameters to its wire and back") {
         const std::string what = concat(codec->describe(), " of ", count, " fed ", fed);
         const auto in = make(Data::normal, count, 1);
         auto residual = fed ? make(Data::wide, count, 2) : std::vector<float>(), wanted_residual = residual;
-        const codec::Moment moment{.step = 5, .stream = 2, .index = 3};
+        const codec::EncodeContext moment{.step = 5, .stream = 2, .index = 3};
         std::vector<std::byte> wanted(codec->most_bytes(count)), got(wanted.size(), kUntouched);
         wanted.resize(codec->encode(in, fed ? wanted_residual.data() : nullptr, moment, wanted));
         const uint64_t seed = 1 + count % kSeeds;

@@ -169,17 +169,17 @@ TEST("mutated notes have texts that end, or close their connection") {
     Sender sender;
     const size_t words = 1 + random.below(6);
     for (size_t i = 0; i < words; ++i) {
-      const Word word{Word::Kind(random.below(size_t(Word::kLastKind) + 1)), uint32_t(i)};
+      const ControlMessage word{ControlMessage::Kind(random.below(size_t(ControlMessage::kLastKind) + 1)), uint32_t(i)};
       sender.append(&word, sizeof word);
-      if (word.kind == Word::Kind::note) sender.append(random.bytes(sizeof(Note)).data(), sizeof(Note));
+      if (word.kind == ControlMessage::Kind::note) sender.append(random.bytes(sizeof(Note)).data(), sizeof(Note));
     }
     const bool garbled = !random.one_in(4);
     if (garbled) random.mutate(sender.data);
     NoteStream stream(sender.connect());
     size_t taken = 0;
     const auto ends = [](const auto& text) { return std::memchr(text, 0, sizeof text) != nullptr; };
-    const auto take = [&](const Word& word, const Note& note) {
-      CHECK(word.kind <= Word::kLastKind && (garbled || word.number == taken));
+    const auto take = [&](const ControlMessage& word, const Note& note) {
+      CHECK(word.kind <= ControlMessage::kLastKind && (garbled || word.number == taken));
       CHECK(ends(note.status) && ends(note.failure.host) && ends(note.failure.operation) && ends(note.failure.text));
       ++taken;
     };

@@ -197,7 +197,7 @@ TEST("a peer is not asked to dial back during a TLS handshake, but when that has
   reconnect.handle(Reconnect::Path{1, 1, 0, true}, 0);
   reconnect.handle(Reconnect::Created{data, Reconnect::Dialer::self}, 0);
   CHECK(reconnect.take_actions().at(0).kind == Reconnect::Action::Kind::dial);
-  reconnect.handle(Reconnect::Securing{data}, 0);
+  reconnect.handle(Reconnect::TlsStarted{data}, 0);
   reconnect.handle(Tick{}, 1);
   CHECK(reconnect.take_actions().empty());
   reconnect.handle(Reconnect::DialFailed{data, DialError::mute}, 2);
@@ -220,10 +220,10 @@ TEST("a job that grows rank by rank keeps few neighbours for each") {
 
 TEST("after its deadline, a rank does not connect to all that are late") {
   struct : elastic::Agreement::Network {
-    void send(int to, elastic::LetterKind, std::string) override { contacted.insert(to); }
+    void send(int to, elastic::MembershipMessageKind, std::string) override { contacted.insert(to); }
     void listen_to(int) override {}
     bool has_sent(int) override { return true; }
-    Sight look_at(int rank) override { return contacted.insert(rank), Sight{}; }
+    MemberLiveness look_at(int rank) override { return contacted.insert(rank), MemberLiveness{}; }
     std::vector<int> suspects() override { return {}; }
     std::set<int> contacted;
   } network;

@@ -27,7 +27,7 @@ class Barrier {
 struct Block {
   Barrier barrier{device::kThreads};
   uint32_t ticket = 0;
-  device::Absences absences{};
+  device::TimedOutWaits absences{};
 };
 class OnThreads {
  public:

@@ -62,7 +62,7 @@ class World {
   World(Weights weights, Faults faults, const Ranks& late = {})
       : size_(int(weights.size())), faults_(faults), ways_(size_t(size_ * size_)) {
     for (int rank = 0; rank < size_; ++rank) {
-      Rank fresh{{rank, weights}, {size_, 0}, std::vector<elastic::Sight>(size_t(size_))};
+      Rank fresh{{rank, weights}, {size_, 0}, std::vector<elastic::MemberLiveness>(size_t(size_))};
       for (int other = 0; other < size_; ++other)
         if (!late.contains(other)) fresh.waiting.note_arrival(other);
       ranks_.push_back(std::make_shared<Rank>(std::move(fresh)));
@@ -90,7 +90,7 @@ class World {
       if (at(to).consensus.is_holding()) all.push_back({Event::release, to, to});
       for (int from = 0; from < size_; ++from) {
         if (from == to) continue;
-        const elastic::Sight& sight = at(to).sights[size_t(from)];
+        const elastic::MemberLiveness& sight = at(to).sights[size_t(from)];
         const bool apart = is_apart(from, to), blocked = cut_ & line(from, to);
         if (faults_.cuts && !apart && alive(from)) all.push_back({Event::cut, from, to});
         if (faults_.heals && blocked) all.push_back({Event::heal, from, to});
@@ -191,7 +191,7 @@ class World {
   struct Rank {
     Consensus consensus;
     Waiting waiting;
-    std::vector<elastic::Sight> sights;
+    std::vector<elastic::MemberLiveness> sights;
     size_t hash = 0;
   };
   struct Sent {
@@ -240,7 +240,8 @@ class World {
       each.to.each([&](int to) { send(from, to, each.message); });
     std::string bytes;
     put(bytes, rank.waiting.has_expired());
-    for (const elastic::Sight& sight : rank.sights) put(bytes, sight.dead), put(bytes, sight.silent && !decision(from));
+    for (const elastic::MemberLiveness& sight : rank.sights)
+      put(bytes, sight.dead), put(bytes, sight.silent && !decision(from));
     if (decision(from)) {
       put(bytes, decision(from)), put(bytes, rank.consensus.losses());
     } else {

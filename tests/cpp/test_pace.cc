@@ -10,7 +10,7 @@ constexpr double kBlock = 10e-6;  // seconds that a block takes
 constexpr size_t kBytes = 64 << 10;
 
 // Seconds until a trial is due in a stream of blocks that take so long, the first of an operation each `blocks`.
-double until_due(Pace& pace, double& now, double block, int blocks = 100) {
+double until_due(ProbeSchedule& pace, double& now, double block, int blocks = 100) {
   const double begin = now;
   for (int i = 0;; ++i, now += block)
     if (pace.due(now, i % blocks ? kBytes : 0)) return now - begin;
@@ -20,7 +20,7 @@ double until_due(Pace& pace, double& now, double block, int blocks = 100) {
 
 TEST("a steady stream, a pause, and cores that move apart") {
   double now = 100;
-  Pace pace(0.05, 0.01);
+  ProbeSchedule pace(0.05, 0.01);
   CHECK(pace.due(now, 0));  // the first operation of all
   CHECK(std::abs(until_due(pace, now, kBlock) - 0.05) < 2 * kBlock);
   now += 1;
@@ -39,7 +39,7 @@ TEST("a steady stream, a pause, and cores that move apart") {
 
 TEST("slow trials take a small share of the time") {
   double now = 100, in_trials = 0;
-  Pace pace(0.05, 0.01);
+  ProbeSchedule pace(0.05, 0.01);
   for (; now < 200; now += 0.004) {
     if (!pace.due(now, kBytes)) continue;
     pace.back_off(now, now + 0.2);

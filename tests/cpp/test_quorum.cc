@@ -74,10 +74,10 @@ struct Watcher {
 
   Consensus consensus;
   Waiting waiting;
-  std::vector<Sight> sights;
+  std::vector<MemberLiveness> sights;
 };
 
-Sight silent_for(double seconds) {
+MemberLiveness silent_for(double seconds) {
   return {.silent = true, .silence = seconds};
 }
 

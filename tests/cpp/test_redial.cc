@@ -70,7 +70,7 @@ class Proxy {
         way.held.resize(1 << 16);
         const iovec to[] = {{way.held.data(), way.prefix ? way.prefix : way.held.size()}};
         const std::optional<size_t> got = way.from.read(to);
-        if (got == 0u) throw tcp::Socket::Broken{EPIPE};
+        if (got == 0u) throw tcp::Socket::SocketError{EPIPE};
         way.held.resize(got && !std::exchange(way.prefix, 0) ? *got : 0);
       }
       const iovec from[] = {{way.held.data(), way.held.size()}};
@@ -78,7 +78,7 @@ class Proxy {
       way.held.erase(way.held.begin(), way.held.begin() + ptrdiff_t(put));
       moved += put;
       return true;
-    } catch (const tcp::Socket::Broken&) {
+    } catch (const tcp::Socket::SocketError&) {
       shutdown(way.to.fd(), SHUT_WR);
       return false;
     }
@@ -406,13 +406,14 @@ TEST("ranks whose proxy ends their sockets and drops their calls do not take eac
   for (Proxy& proxy : proxies) proxy.break_every(1);
   const auto all = job.transports();
   // A redial can withdraw the verdict, so the check looks at the values that ended the wait.
-  Life of_first = Life::alive, of_second = Life::alive;
+  ProcessLiveness of_first = ProcessLiveness::alive, of_second = ProcessLiveness::alive;
   CHECK(eventually([&] {
     of_second = all[0]->peers().life(1);
     of_first = all[1]->peers().life(0);
-    return of_first != Life::alive && of_second != Life::alive;
+    return of_first != ProcessLiveness::alive && of_second != ProcessLiveness::alive;
   }));
-  CHECK(of_first == Life::silent && of_second == Life::silent, int(of_first), " and ", int(of_second));
+  CHECK(of_first == ProcessLiveness::silent && of_second == ProcessLiveness::silent, int(of_first), " and ",
+        int(of_second));
 }
 
 TEST("a rank that was left out is told, and does not take the others for dead when they leave") {
@@ -420,7 +421,7 @@ TEST("a rank that was left out is told, and does not take the others for dead wh
   const auto first = job.transports(), second = job.transports();
   first[0]->peers().exclude(1);
   second[0]->peers().leave();
-  CHECK(eventually([&] { return second[1]->peers().life(0) != Life::alive; }));
+  CHECK(eventually([&] { return second[1]->peers().life(0) != ProcessLiveness::alive; }));
   CHECK(first[1]->peers().is_excluded() && !second[1]->peers().is_excluded() && !first[0]->peers().is_excluded());
-  CHECK(second[1]->peers().life(0) == Life::silent);
+  CHECK(second[1]->peers().life(0) == ProcessLiveness::silent);
 }

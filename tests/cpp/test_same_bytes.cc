@@ -73,7 +73,7 @@ void add_codec(Digest& digest, const Codec& codec) {
     for (const bool feedback : {false, true}) {
       Floats residual = others[i], sum = others[i], decoded(kCount);
       Memory wire(codec.most_bytes(kCount));
-      const Moment moment{.step = 5, .stream = 3, .index = (uint64_t(1) << 34) - 1001};
+      const EncodeContext moment{.step = 5, .stream = 3, .index = (uint64_t(1) << 34) - 1001};
       wire.resize(codec.encode(arrays[i], feedback ? residual.data() : nullptr, moment, wire));
       decode_into(decoded, wire, "here");
       decode_add(sum, wire, "here");

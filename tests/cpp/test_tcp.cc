@@ -38,7 +38,7 @@ void say(tcp::Socket& socket, const void* data, size_t bytes) {
   const iovec from[] = {{const_cast<void*>(data), bytes}};
   try {
     socket.write(from);
-  } catch (const tcp::Socket::Broken&) {  // it has been refused
+  } catch (const tcp::Socket::SocketError&) {  // it has been refused
   }
 }
 
@@ -176,11 +176,11 @@ TEST("notes are flushed while later heartbeats are not") {
   const auto [caller, called] = tcp_job::connections();
   tcp::NoteStream stream(caller);
   const Note note{};
-  stream.send({tcp::Word::Kind::note}, &note);
+  stream.send({tcp::ControlMessage::Kind::note}, &note);
   for (int i = 0; i < 10'000'000 && stream.backlog() < 100'000; ++i)  // nobody reads
-    stream.send({tcp::Word::Kind::heartbeat});
+    stream.send({tcp::ControlMessage::Kind::heartbeat});
   PYCOLL_CHECK_AS(Error, stream.backlog() > 0 && stream.flushed(), "heartbeats are waited for");
-  stream.send({tcp::Word::Kind::note}, &note);
+  stream.send({tcp::ControlMessage::Kind::note}, &note);
   PYCOLL_CHECK_AS(Error, !stream.flushed(), "a note that cannot arrive is not waited for");
 }
 

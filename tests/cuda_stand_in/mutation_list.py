@@ -171,7 +171,7 @@ MUTATIONS = [
     Mutation(
         KERNELS + "check_body.h",
         "what was found begins with what was there",
-        "  machine.zero(reinterpret_cast<std::byte*>(found), sizeof(Found));\n",
+        "  machine.zero(reinterpret_cast<std::byte*>(found), sizeof(PayloadCheckState));\n",
     ),
     Mutation(
         KERNELS + "checksum_body.h",

@@ -56,7 +56,7 @@ Array segment_in(Array array, const Compression& compression, Range segment) {
   return compression.list ? Array(place_in_list(compression, segment)) : array[segment];
 }
 
-inline codec::Moment moment_of(const Compression& compression, uint32_t stream, uint64_t index = 0) {
+inline codec::EncodeContext moment_of(const Compression& compression, uint32_t stream, uint64_t index = 0) {
   return {compression.step, stream, index, compression.feedback.rule};
 }
 

@@ -162,7 +162,7 @@ class TwoShot {
     const ConstBuffer result = kind_ == Kind::allreduce ? sum(payloads, segment, payloads.wide(own)) : in_[mine];
     if (is_caller) report().decode += clock_.lap(trace::Phase::decode);
     // Results use a random stream that no rank has.
-    const codec::Moment moment = moment_of(compression_, ~0u, range(rank(), segment).begin);
+    const codec::EncodeContext moment = moment_of(compression_, ~0u, range(rank(), segment).begin);
     const codec::Part part{{0, mine.count}, outgoing(segment, 0, rank()), rank()};
     payloads.encode(compression_.codec, result, residual_in(own_residual_, mine), moment, {&part, 1},
                     compression_.divisor, own);

@@ -49,7 +49,7 @@ ConstBytes DeviceMessage::sent() {
   return leaving_.front().memory;
 }
 
-std::optional<Passage::Part> DeviceMessage::next_part() {
+std::optional<MessageStaging::Part> DeviceMessage::next_part() {
   const OnStream on(&device_.stream());
   start_copies();
   if (handed_ == leaving_.size()) return {};

@@ -9,7 +9,7 @@
 
 namespace pycoll {
 
-class DeviceMessage final : public Passage {
+class DeviceMessage final : public MessageStaging {
  public:
   // Each wait for the device gets `timeout` seconds, since the message itself may have been posted long before.
   DeviceMessage(const Call& call, Devices& devices, double timeout);

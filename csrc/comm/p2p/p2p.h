@@ -68,8 +68,8 @@ class PointToPoint {
   struct Operation;
   // A payload that arrives in parts.
   struct Assembly {
-    Buffer to;         // Its elements are bytes.
-    Passage* passage;  // set if `to` is on a device
+    Buffer to;                // Its elements are bytes.
+    MessageStaging* passage;  // set if `to` is on a device
     size_t done = 0;
   };
   // A payload that is in flight.
@@ -95,10 +95,10 @@ class PointToPoint {
     enum class State { absent, queued, aside, requested, header, payload, done } state = State::absent;
     Buffer buffer;  // sends only read it
     int peer = 0;
-    MessageHeader header;          // used only by sends
-    Transport::Ticket ticket = 0;  // the transfer of the header
-    Transfer transfer = {};        // A send posts its header and payload at once.
-    Passage* passage = nullptr;    // set if the buffer is on a device
+    MessageHeader header;               // used only by sends
+    Transport::Ticket ticket = 0;       // the transfer of the header
+    Transfer transfer = {};             // A send posts its header and payload at once.
+    MessageStaging* passage = nullptr;  // set if the buffer is on a device
     uint64_t tag = 0;
     uint64_t sequence = 0;                              // the message's number between this pair of ranks
     Ticks matched = 0;                                  // when a receive got its header
@@ -230,7 +230,7 @@ class PointToPoint {
   void take_payload(int rank, uint64_t sequence);
   void adopt(Operation& operation, Messages::node_type message);
   void compare(Operation& operation, int rank, const Signature& sent);
-  Transfer receive_payload(int rank, Buffer to, Passage* passage, const Signature& sent);
+  Transfer receive_payload(int rank, Buffer to, MessageStaging* passage, const Signature& sent);
   void receive_aside(int rank, Message& message);
   void receive_in_place(Operation& operation, const Signature& sent);
   bool advance_receive(Operation& operation);

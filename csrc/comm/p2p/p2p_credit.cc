@@ -76,7 +76,7 @@ void PointToPoint::drain(double since) {
     if (transport_.peers().has_closed(rank)) continue;
     while (peek(rank) && !peer.header.is_new_message()) take_header(rank);
     if (!peer.has_header && peer.accepted == peer.consumed && peer.requests.empty()) continue;
-    if (!peer.is_drained && transport_.peers().life(rank) == Life::gone) continue;
+    if (!peer.is_drained && transport_.peers().life(rank) == ProcessLiveness::gone) continue;
     peer.is_drained = true;
     drains_until_ = since + kDraining;
     activate(rank);

@@ -230,7 +230,8 @@ void PointToPoint::compare(Operation& operation, int rank, const Signature& sent
              "] from rank ", name(rank), "; rank ", name(rank), " called ", describe(sent))));
 }
 
-PointToPoint::Transfer PointToPoint::receive_payload(int rank, Buffer to, Passage* passage, const Signature& sent) {
+PointToPoint::Transfer PointToPoint::receive_payload(int rank, Buffer to, MessageStaging* passage,
+                                                     const Signature& sent) {
   if (to.count == 0) return {};
   if (!sent.on_device) return {transport_.post_recv(rank, passage ? passage->received() : to.span(), Traffic::p2p)};
   Peer& peer = peer_of(rank);

@@ -55,7 +55,7 @@ void PointToPoint::extend_deadlines() {
   Peers& peers = transport_.peers();
   struct PeerTraffic {
     uint64_t oldest_send = UINT64_MAX, oldest_receive = UINT64_MAX;  // of the operations that are in the transport
-    Moved moved;
+    LastTransferTimes moved;
   };
   std::map<int, PeerTraffic> traffic_of;
   for (const Operation& operation : operations_)
@@ -154,7 +154,7 @@ void PointToPoint::look_at_peer(Operation& operation, Direction& d) {
   };
   bool has_senders = false;
   for (int other = 0; follows_gloo_ && rank == kAnySource && other < transport_.size() && !has_senders; ++other)
-    has_senders = other != transport_.rank() && peers.life(other) != Life::gone;
+    has_senders = other != transport_.rank() && peers.life(other) != ProcessLiveness::gone;
   peers.check(has_senders ? std::vector<int>{} : std::vector{rank}, ready);
   if (rank != kAnySource && d.is_open()) look_at_process(rank);
 }
@@ -233,7 +233,7 @@ bool PointToPoint::cancel_for_lost_peer(const Operation& first, int rank) {
   const bool has_left = peers.has_closed(rank);
   // A peer that is only silent or stopped could still write to a cancelled receive's buffer.
   const bool cancels_all = follows_gloo_ && !peers.in_collective() &&
-                           (has_left || (peers.life(rank) != Life::silent && !peers.stopped(rank)));
+                           (has_left || (peers.life(rank) != ProcessLiveness::silent && !peers.stopped(rank)));
   if (!cancels_all && !(has_left && is_unattended(first, looked_))) return false;
   const uint64_t before = ended_;
   for (Operation& operation : operations_)

@@ -8,7 +8,7 @@
 namespace pycoll {
 
 // Stages one message of a device array. A short payload passes through host memory whole, and a long one part by part.
-class Passage {
+class MessageStaging {
  public:
   static constexpr size_t kPart = 1 << 20;  // A part that passes through the host has at most so many bytes.
 
@@ -18,7 +18,7 @@ class Passage {
     size_t offset;            // in the outbox
   };
 
-  virtual ~Passage() = default;
+  virtual ~MessageStaging() = default;
 
   virtual bool sends_parts() const = 0;
   // Waits until the whole payload is in host memory.

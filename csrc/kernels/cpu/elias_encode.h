@@ -61,7 +61,7 @@ size_t compact(uint32_t* symbols, size_t count, const uint32_t* kept, int shift)
 }
 
 // A source that adds only a part of its residual.
-struct PartlyFed : Fed {
+struct PartialFeedbackSource : FeedbackSource {
   float feed;
   template <class F>
   F at(size_t i) const {
@@ -75,8 +75,8 @@ F owed(const Source& x, size_t i) {
   return x.template at<F>(i);
 }
 template <class F>
-F owed(const PartlyFed& x, size_t i) {
-  return x.Fed::at<F>(i);
+F owed(const PartialFeedbackSource& x, size_t i) {
+  return x.FeedbackSource::at<F>(i);
 }
 
 template <class Isa>
@@ -245,9 +245,9 @@ void encode(const EliasLayout& layout, const float* in, float* residual, std::by
     if (!residual)
       encoder.encode(Plain{x}, length, words, payload, out);
     else if (rule.feed != 1)
-      encoder.encode(PartlyFed{{x, lost}, rule.feed}, length, words, payload, out);
+      encoder.encode(PartialFeedbackSource{{x, lost}, rule.feed}, length, words, payload, out);
     else
-      encoder.encode(Fed{x, lost}, length, words, payload, out);
+      encoder.encode(FeedbackSource{x, lost}, length, words, payload, out);
     payload += 4 * words;
   };
   const size_t whole = layout.count / kBlock * kBlock;

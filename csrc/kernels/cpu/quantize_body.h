@@ -17,7 +17,8 @@ inline constexpr size_t kLineFloats = 16, kPrefetched = 512;  // elements of a c
 
 enum class Cache { second = 2, first = 3 };  // These are the levels as __builtin_prefetch numbers them.
 
-// The sources of a quantizer: Plain reads `in`; Fed reads in + residual, and stores the error in the residual.
+// The sources of a quantizer: Plain reads `in`; FeedbackSource reads in + residual, and stores the error in the
+// residual.
 struct Plain {
   const float* in;
   template <class F>
@@ -33,7 +34,7 @@ struct Plain {
   Plain from(size_t i) const { return {in + i}; }
 };
 
-struct Fed {
+struct FeedbackSource {
   const float* in;
   float* residual;
   template <class F>
@@ -48,7 +49,7 @@ struct Fed {
   void prefetch(size_t i) const {
     __builtin_prefetch(in + i, 0, int(to)), __builtin_prefetch(residual + i, 0, int(to));
   }
-  Fed from(size_t i) const { return {in + i, residual + i}; }
+  FeedbackSource from(size_t i) const { return {in + i, residual + i}; }
 };
 
 // A source of values on the stack, which are replaced by their quantization error.
@@ -186,7 +187,7 @@ void encode_padded(const Quantization& job, size_t blocks, auto rounding_of) {
   memcpy(in, job.in + first, count * 4);
   if (job.residual) {
     memcpy(residual, job.residual + first, count * 4);
-    encode_from(Fed{in, residual});
+    encode_from(FeedbackSource{in, residual});
     memcpy(job.residual + first, residual, count * 4);
   } else {
     encode_from(Plain{in});
@@ -199,7 +200,7 @@ void encode_blocks(const Quantization& job, auto rounding_of) {
   const size_t blocks = job.count / job.quantizer.block;
   Bound<Isa> bound(job.rule, job.in, job.residual, job.count, job.quantizer.block);
   if (job.residual) {
-    encode_whole<Isa, Grid>(job, Fed{job.in, job.residual}, blocks, bound, rounding_of);
+    encode_whole<Isa, Grid>(job, FeedbackSource{job.in, job.residual}, blocks, bound, rounding_of);
   } else {
     encode_whole<Isa, Grid>(job, Plain{job.in}, blocks, bound, rounding_of);
   }
@@ -250,7 +251,7 @@ void halve(const float* in, float* residual, size_t count, std::byte* halves, co
   Bound<Isa> bound(rule, in, residual, count, group);
   for (size_t i = 0; i < count; i += group) {
     bound.reach(i + group);
-    halve_all<Isa, E>(Fed{in + i, residual + i}, count - i < group ? count - i : group, halves + 2 * i);
+    halve_all<Isa, E>(FeedbackSource{in + i, residual + i}, count - i < group ? count - i : group, halves + 2 * i);
   }
 }
 

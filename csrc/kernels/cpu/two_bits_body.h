@@ -179,7 +179,7 @@ void encode_dense(const TileRun& run, const float* in, float* residual, std::byt
   const size_t length = run.record.length;
   Bound<Isa> bound(run.rule, in, residual, run.bounded, uint32_t(length));
   if (length % kGroup == 0)
-    return residual ? encode_all<Isa>(run, Fed{in, residual}, bound, records)
+    return residual ? encode_all<Isa>(run, FeedbackSource{in, residual}, bound, records)
                     : encode_all<Isa>(run, Plain{in}, bound, records);
   bound.reach(length);
   float values[kMostTile];  // those of the shorter last tile

@@ -76,7 +76,7 @@ template <ValueFormat format, class Source>
 struct Narrow {
   Source from;
   Numbers<format> to;
-  Front front{};
+  HeaderSlot front{};
 
   PYCOLL_ANYWHERE uint64_t tiles() const { return (to.count + kTile - 1) / kTile; }
   uint64_t blocks() const { return blocks_for_tiles(tiles()); }

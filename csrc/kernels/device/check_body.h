@@ -8,7 +8,7 @@ namespace pycoll::kernels::device {
 namespace {
 
 // The result of a check, which must be zero before the kernel.
-struct Found {
+struct PayloadCheckState {
   uint32_t sum;     // the checksum's sum
   uint32_t faults;  // the number of faults, which is below 2^32 as that of elements is
 };
@@ -20,7 +20,7 @@ PYCOLL_DEVICE bool is_scale(uint32_t bits) {
 
 // Checksums a payload of `bytes` bytes, and validates the `scales` scales at its start.
 template <class C>
-PYCOLL_DEVICE void inspect(C& on, const std::byte* payload, uint64_t bytes, uint64_t scales, Found* found) {
+PYCOLL_DEVICE void inspect(C& on, const std::byte* payload, uint64_t bytes, uint64_t scales, PayloadCheckState* found) {
   const uint32_t sum = sum_of_block(on, mixed_share(on, payload, bytes));
   if (on.thread() == 0) on.add(&found->sum, sum);
   share(on, scales, [&](uint64_t i) {
@@ -31,7 +31,7 @@ PYCOLL_DEVICE void inspect(C& on, const std::byte* payload, uint64_t bytes, uint
 struct CheckPayload {
   const std::byte* payload;
   uint64_t bytes, scales;
-  Found* found;
+  PayloadCheckState* found;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -42,7 +42,7 @@ struct CheckPayload {
 // Validates the indices of a sparse payload, with a block of threads for each of its blocks.
 struct CheckPlaces {
   SparsePayload payload;
-  Found* found;
+  PayloadCheckState* found;
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
@@ -63,18 +63,18 @@ struct CheckPlaces {
 };
 
 // A payload to check: `bytes` bytes that begin with `scales` scales, or a sparse payload if `sparse` is set.
-struct Checked {
+struct PayloadToCheck {
   const std::byte* payload;
   uint64_t bytes, scales;
   const SparsePayload* sparse;
 };
 template <class Machine>
-void check(Machine& machine, const Checked& what, Found* found) {
+void check(Machine& machine, const PayloadToCheck& what, PayloadCheckState* found) {
   const auto blocks = [&](uint64_t threads) {
     const uint64_t wanted = (threads + kThreads - 1) / kThreads, most = machine.fill();
     return wanted < most ? wanted : most;
   };
-  machine.zero(reinterpret_cast<std::byte*>(found), sizeof(Found));
+  machine.zero(reinterpret_cast<std::byte*>(found), sizeof(PayloadCheckState));
   machine.run(blocks((what.bytes + 15) / 16), CheckPayload{what.payload, what.bytes, what.scales, found});
   if (what.sparse) machine.run(what.sparse->layout.blocks, CheckPlaces{*what.sparse, found});
 }

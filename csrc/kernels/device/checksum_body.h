@@ -71,7 +71,7 @@ PYCOLL_DEVICE void write_header(C& on, uint32_t* to, const Header& header, uint3
 }
 
 // The header of a wire whose payload one kernel writes.
-struct Front {
+struct HeaderSlot {
   uint32_t* at = nullptr;  // null if there is no header
   Header header{};
 
@@ -82,7 +82,7 @@ struct Front {
 };
 
 // A header that the host knows.
-struct Known {
+struct HostHeader {
   Header header;
   PYCOLL_DEVICE Header operator()() const { return header; }
 };

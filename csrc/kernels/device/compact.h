@@ -16,13 +16,13 @@ PYCOLL_DEVICE Counts operator+(Counts a, Counts b) {
 }
 
 // What a tile has published for those behind it: nothing yet, its own count, or the count of it and all before it.
-enum class Said : uint32_t { nothing, own, all };
+enum class TilePrefixStatus : uint32_t { nothing, own, all };
 
-PYCOLL_DEVICE uint64_t status_of(Said said, Counts counts) {
+PYCOLL_DEVICE uint64_t status_of(TilePrefixStatus said, Counts counts) {
   return uint64_t(said) << 62 | uint64_t(counts.certain) << 31 | counts.ties;
 }
-PYCOLL_DEVICE Said said(uint64_t status) {
-  return Said(status >> 62);
+PYCOLL_DEVICE TilePrefixStatus said(uint64_t status) {
+  return TilePrefixStatus(status >> 62);
 }
 PYCOLL_DEVICE Counts counts_of(uint64_t status) {
   return {uint32_t(status >> 31) & 0x7fffffffu, uint32_t(status) & 0x7fffffffu};
@@ -31,16 +31,16 @@ PYCOLL_DEVICE Counts counts_of(uint64_t status) {
 // Returns the counts of tiles 0 to tile - 1. A warp calls it. `status` is 0 before the kernel; tiles begin in order.
 template <class C>
 PYCOLL_DEVICE Counts look_back(C& on, uint64_t* status, uint32_t tile, Counts own) {
-  if (lane(on) == 0) on.store(status + tile, status_of(tile ? Said::own : Said::all, own));
+  if (lane(on) == 0) on.store(status + tile, status_of(tile ? TilePrefixStatus::own : TilePrefixStatus::all, own));
   Counts before{};
   for (uint32_t end = tile; end > 0; end -= kWarp) {  // lane l looks at tile end - 1 - l
-    const uint64_t none = status_of(Said::all, {});
+    const uint64_t none = status_of(TilePrefixStatus::all, {});
     uint64_t seen = none;
     uint32_t silent, complete;
     for (;;) {
       if (lane(on) < end) seen = on.load(status + (end - 1 - lane(on)));
-      silent = on.ballot(said(seen) == Said::nothing);
-      complete = on.ballot(said(seen) == Said::all);
+      silent = on.ballot(said(seen) == TilePrefixStatus::nothing);
+      complete = on.ballot(said(seen) == TilePrefixStatus::all);
       const uint32_t nearer = complete ? (complete & (0u - complete)) - 1 : ~0u;  // lanes below the first complete one
       if ((silent & nearer) == 0) break;
       on.relax();
@@ -51,7 +51,7 @@ PYCOLL_DEVICE Counts look_back(C& on, uint64_t* status, uint32_t tile, Counts ow
     before = before + Counts{on.sum(mine.certain), on.sum(mine.ties)};
     if (complete) break;
   }
-  if (lane(on) == 0 && tile) on.store(status + tile, status_of(Said::all, before + own));
+  if (lane(on) == 0 && tile) on.store(status + tile, status_of(TilePrefixStatus::all, before + own));
   return before;
 }
 

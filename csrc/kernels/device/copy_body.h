@@ -12,7 +12,7 @@ struct Copies {
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    const Visit visit = enter(on, exchange);
+    const BarrierState visit = enter(on, exchange);
     for (uint32_t c = 0; c < count; ++c) copy_bytes(on, copy[c].to, copy[c].from + visit.shift, copy[c].bytes);
     leave(on, exchange, visit);
   }

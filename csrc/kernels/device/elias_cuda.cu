@@ -69,7 +69,7 @@ void encode_elias(const EliasLayout& layout, const DenseWire& to, const float* i
   machine.run(layout.blocks(),
               device::EncodeElias{
                   layout, {array_of(in, layout), residual, 1}, reinterpret_cast<uint32_t*>(to.wire + sizeof(Header))});
-  device::seal(machine, to.wire, layout.bytes(), device::Known{to.header});
+  device::seal(machine, to.wire, layout.bytes(), device::HostHeader{to.header});
 }
 
 bool has_faulty_record(const EliasLayout& layout, const std::byte* payload, Stream stream) {

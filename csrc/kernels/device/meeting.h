@@ -50,14 +50,14 @@ PYCOLL_DEVICE void await(C& on, const DeviceMeeting& at, uint64_t arrival) {
 }
 
 // Shared memory of a kernel with many barriers, which counts the waits that were given up.
-struct Absences {
+struct TimedOutWaits {
   uint32_t count;
 };
 
 // Prepares such a kernel for its first barrier(), and returns the number of the last meeting.
 template <class C>
 PYCOLL_DEVICE uint64_t begin_meetings(C& on, const DeviceMeeting& at) {
-  if (on.thread() == 0) on.template shared<Absences>().count = 0;
+  if (on.thread() == 0) on.template shared<TimedOutWaits>().count = 0;
   return on.observe(&at.cells[at.rank][at.rank]);
 }
 
@@ -70,7 +70,7 @@ PYCOLL_DEVICE bool barrier(C& on, const DeviceMeeting& at, uint64_t arrival) {
     if (peer == at.rank) at.tickets[0] = 0;  // No block takes a ticket again before this thread's signal.
     if (peer < at.ranks) on.signal(&at.cells[peer][at.rank], arrival);
   }
-  uint32_t& absences = on.template shared<Absences>().count;
+  uint32_t& absences = on.template shared<TimedOutWaits>().count;
   if (peer < at.ranks && !await_cell(on, at, &at.cells[at.rank][peer], arrival)) on.add(&absences, 1u);
   on.sync();
   return absences == 0;
@@ -115,14 +115,14 @@ PYCOLL_DEVICE void copy_bytes(C& on, std::byte* dst, const std::byte* src, uint6
 }
 
 // A kernel's state between enter() and leave().
-struct Visit {
+struct BarrierState {
   uint64_t arrival = 0;  // the number of the meeting
   uint64_t shift = 0;    // the offset of the stages' current half
 };
 
 // Copies the input to this rank's stage, if that is asked for, and waits until all ranks have arrived.
 template <class C>
-PYCOLL_DEVICE Visit enter(C& on, const DeviceExchange& exchange) {
+PYCOLL_DEVICE BarrierState enter(C& on, const DeviceExchange& exchange) {
   const DeviceMeeting& at = exchange.meeting;
   if (at.ranks == 0) return {};
   const uint64_t arrival = on.observe(&at.cells[at.rank][at.rank]) + 1, shift = arrival % 2 * exchange.half;
@@ -139,7 +139,7 @@ PYCOLL_DEVICE Visit enter(C& on, const DeviceExchange& exchange) {
 
 // Ends the meeting in the last block, after all others have read the state that it changes.
 template <class C>
-PYCOLL_DEVICE void leave(C& on, const DeviceExchange& exchange, Visit visit) {
+PYCOLL_DEVICE void leave(C& on, const DeviceExchange& exchange, BarrierState visit) {
   const DeviceMeeting& at = exchange.meeting;
   if (at.ranks == 0 || !last_block(on, &at.tickets[1])) return;
   if (exchange.closes) {

@@ -157,7 +157,7 @@ struct Quantize {
   Quantizer quantizer;
   Source from;
   Payload to;
-  Front front{};
+  HeaderSlot front{};
 
   PYCOLL_ANYWHERE uint64_t tiles() const {
     const uint64_t tile = grid == Grid::bit ? bit_tile(to.log_block) : kTile;

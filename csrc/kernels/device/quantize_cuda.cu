@@ -40,7 +40,7 @@ void run(const Body& body, Stream stream) {
 }
 
 // Zeroes the wire's header for the kernel that writes it.
-device::Front front_of(const DenseWire& to, Stream stream) {
+device::HeaderSlot front_of(const DenseWire& to, Stream stream) {
   want_aligned(to.wire, sizeof(uint32_t));
   Machine(stream).zero(to.wire, sizeof(Header));
   return {reinterpret_cast<uint32_t*>(to.wire), to.header};
@@ -71,7 +71,7 @@ void widen(float* out, const Plain& from, Stream stream) {
 
 void quantize(const Quantizer& quantizer, const DenseWire& to, const float* in, float* residual, Stream stream) {
   const auto payload = payload_at(to.wire + sizeof(Header), to.count, quantizer.block);
-  const device::Front front = front_of(to, stream);
+  const device::HeaderSlot front = front_of(to, stream);
   device::with_rounding(quantizer, [&](auto grid, auto rounding) {
     using Kernel = device::Quantize<grid(), rounding(), device::Array>;
     run(Kernel{quantizer, array_of(in, residual, to.count), payload, front}, stream);
@@ -84,7 +84,7 @@ void dequantize(Store store, float* out, const Quantized& from, Stream stream) {
 
 void narrow(ValueFormat format, const DenseWire& to, const float* in, float* residual, Stream stream) {
   const Plain payload{format, to.wire + sizeof(Header), to.count};
-  const device::Front front = front_of(to, stream);
+  const device::HeaderSlot front = front_of(to, stream);
   device::with_cast(format, [&](auto constant) {
     using Kernel = device::Narrow<constant(), device::Array>;
     run(Kernel{array_of(in, residual, to.count), numbers_of<constant()>(payload), front}, stream);

@@ -58,7 +58,7 @@ struct Draw {
 
 // Decodes a random-k payload, which holds seed, step and values.
 template <class Sink>
-struct Undraw {
+struct DecodeRandomK {
   const std::byte* payload;
   uint64_t count, k;
   ValueFormat format;

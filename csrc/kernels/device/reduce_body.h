@@ -257,7 +257,7 @@ struct ReduceWithPeers {
 
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    const Visit visit = enter(on, exchange);
+    const BarrierState visit = enter(on, exchange);
     PYCOLL_NO_UNROLL
     for (uint64_t block = on.block(); block < reduce.extent.blocks; block += on.blocks())
       reduce.extent.divide(block, on.thread(), [&](auto whole, Place at) {

@@ -20,8 +20,8 @@ struct DropZeros {
   uint64_t blocks() const { return (from.room() + kTile - 1) / kTile; }
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    const Held held(on, next_tile(on, &state->next), {from.value(), from.size()});
-    const Wanted nonzero{{0, 0}, status, to.entries(), to.chunk.entries};
+    const TileElements held(on, next_tile(on, &state->next), {from.value(), from.size()});
+    const SelectionOutput nonzero{{0, 0}, status, to.entries(), to.chunk.entries};
     const Taken taken =
         write_wanted(on, nonzero, held, [&](uint32_t r, uint32_t c) { return from.index()[held.row(r) + c]; });
     bool finite = true;

@@ -10,7 +10,7 @@ namespace pycoll::kernels::device {
 namespace {
 
 // Entries of an array, in ascending order; only the device knows how many.
-struct Chosen {
+struct SelectedEntries {
   Entries from;
   const uint32_t* entries;
   uint64_t dense_from;  // From this many entries on, the payload is the dense f32 array.
@@ -22,7 +22,7 @@ struct Chosen {
 // Writes the values of a payload that is not dense. Their encoding error goes to the residual.
 template <ValueFormat format>
 struct PackValues {
-  Chosen chosen;
+  SelectedEntries chosen;
   std::byte* to;
 
   template <class C>
@@ -43,7 +43,7 @@ struct PackValues {
 
 // Writes a sparse payload's counts and offsets, or scatters the entries into a dense payload, which is zero before.
 struct PackPlaces {
-  Chosen chosen;
+  SelectedEntries chosen;
   uint64_t count;  // elements of the array
   ValueFormat format;
   std::byte* payload;

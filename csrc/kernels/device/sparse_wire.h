@@ -50,7 +50,8 @@ struct EmitWire {
     Phases<C> phases(on, &job.work->phases[1]);
     if (!job.settled()) narrow_down(phases, job);
 
-    const Chosen chosen{job.settled() ? job.candidates : job.out, &job.work->entries, dense_from, job.residual.data};
+    const SelectedEntries chosen{job.settled() ? job.candidates : job.out, &job.work->entries, dense_from,
+                                 job.residual.data};
     uint32_t* const payload = wire + Header::kWords;
     if (chosen.dense()) {
       phases.run(phases.parts_for(job.in.count),
@@ -62,13 +63,14 @@ struct EmitWire {
     phases.run(tiles > places ? tiles : places, [&](Part<C>& part) PYCOLL_IN_PLACE { pack(part, chosen); });
 
     const Header header = header_of(chosen);
-    phases.run(phases.parts_for(header.bytes() / 16 + 1), [&](Part<C>& part) { Seal<Known>{wire, {header}}(part); });
+    phases.run(phases.parts_for(header.bytes() / 16 + 1),
+               [&](Part<C>& part) { Seal<HostHeader>{wire, {header}}(part); });
   }
 
  private:
   // Writes the payload, and clears the header for Seal.
   template <class C>
-  PYCOLL_DEVICE PYCOLL_IN_PLACE void pack(C& on, const Chosen& chosen) const {
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void pack(C& on, const SelectedEntries& chosen) const {
     if (on.block() == 0 && on.thread() < Header::kWords) wire[on.thread()] = 0;
     auto* const payload = reinterpret_cast<std::byte*>(wire + Header::kWords);
     if (on.block() * kTile < *chosen.entries) {
@@ -78,7 +80,7 @@ struct EmitWire {
     PackPlaces{chosen, job.in.count, format, payload}(on);
   }
 
-  PYCOLL_DEVICE PYCOLL_IN_PLACE Header header_of(const Chosen& chosen) const {
+  PYCOLL_DEVICE PYCOLL_IN_PLACE Header header_of(const SelectedEntries& chosen) const {
     const SparseLayout layout(job.in.count, *chosen.entries, format);
     Header header = chosen.dense() ? dense : sparse;
     header.describe(chosen.dense() ? layout.dense_bytes() : layout.bytes,
@@ -122,7 +124,7 @@ void encode_random(Machine& machine, const Wire& wire, const StratifiedSample& s
   const uint64_t bytes = StratifiedSample::kHeadBytes + values_bytes(wire.format, sample.k);
   const bool dense = bytes > wire.dense_bytes();
   auto* const entries = reinterpret_cast<uint32_t*>(scratch + layout.entries);
-  const Chosen chosen{layout.at(scratch), entries, dense ? 0 : sample.k + 1, wire.residual};
+  const SelectedEntries chosen{layout.at(scratch), entries, dense ? 0 : sample.k + 1, wire.residual};
   if (wire.residual) {
     const Accumulate accumulate{{wire.in, {wire.residual, wire.in.count}}};
     machine.run(accumulate.blocks(), accumulate);
@@ -141,7 +143,7 @@ void encode_random(Machine& machine, const Wire& wire, const StratifiedSample& s
     });
     header.describe(bytes, uint32_t(sample.k));
   }
-  seal(machine, wire.data, header.bytes(), Known{header});
+  seal(machine, wire.data, header.bytes(), HostHeader{header});
 }
 
 // --- Decoding of a payload that has been checked.
@@ -154,7 +156,7 @@ void decode_sparse(Machine& machine, Floats out, const SparsePayload& from) {
 }
 
 template <class Sink, class Machine>
-void decode_random(Machine& machine, const Undraw<Sink>& from) {
+void decode_random(Machine& machine, const DecodeRandomK<Sink>& from) {
   if constexpr (std::is_same_v<Sink, Into>)
     machine.zero(reinterpret_cast<std::byte*>(from.out), from.count * sizeof(float));
   machine.run(blocks_for(machine, from.k / 4), from);

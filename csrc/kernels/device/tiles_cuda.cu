@@ -40,7 +40,7 @@ void encode_tiles(const TileLayout& layout, const DenseWire& to, const float* in
   } else {
     machine.run(blocks, device::EncodeInt2{layout, {in, residual}, reinterpret_cast<uint32_t*>(payload)});
   }
-  device::seal(machine, to.wire, layout.bytes(), device::Known{to.header});
+  device::seal(machine, to.wire, layout.bytes(), device::HostHeader{to.header});
 }
 
 bool has_faulty_tile(const TileLayout& layout, const std::byte* payload, Stream stream) {

@@ -103,12 +103,12 @@ PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
 }
 
 // A tile's elements that this thread holds, and which tile it is.
-struct Held {
+struct TileElements {
   Packs<float> x;
   uint32_t tile, first, count;  // `first` is the index of x[0][0], and `count` the array's length.
 
   template <class C>
-  PYCOLL_DEVICE Held(C& on, uint32_t tile, const Floats& from)
+  PYCOLL_DEVICE TileElements(C& on, uint32_t tile, const Floats& from)
       : tile(tile), first(uint32_t(first_element(on, tile))), count(uint32_t(from.count)) {
     from.load(first, x);
   }
@@ -123,7 +123,7 @@ struct Held {
 };
 
 // A selection rule, and the list to which its elements go in order as long as there is room.
-struct Wanted {
+struct SelectionOutput {
   Rule rule;
   uint64_t* status;
   Entries out;
@@ -138,7 +138,7 @@ struct Taken {
 
 // Writes the held elements that the rule wants. `index(r, c)` is an element's index.
 template <class C, class Index>
-PYCOLL_DEVICE Taken write_wanted(C& on, const Wanted& to, const Held& held, Index index) {
+PYCOLL_DEVICE Taken write_wanted(C& on, const SelectionOutput& to, const TileElements& held, Index index) {
   Marks marks{};
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
@@ -192,11 +192,11 @@ PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor, uint32_t candidate
 template <class C>
 PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor) {
   // With floor 0 this wraps around, and nothing is wanted.
-  const Wanted to{{floor - 1, 0}, job.status, job.candidates, job.room};
+  const SelectionOutput to{{floor - 1, 0}, job.status, job.candidates, job.room};
   const bool fed = job.residual.data;
   uint32_t next;
   for (uint32_t tile = next_tile(on, &job.work->next); tile < job.tiles(); tile = next) {
-    Held held(on, tile, job.in);
+    TileElements held(on, tile, job.in);
     Packs<float> lost;
     if (fed) job.residual.load(held.first, lost);
     // The next tile is claimed while these loads are in flight, and prefetched while this one waits for its offset.
@@ -256,9 +256,9 @@ PYCOLL_DEVICE void keep(const TopkJob& job) {
 template <class C>
 PYCOLL_DEVICE void emit(C& on, const TopkJob& job) {
   const bool from_array = job.work->from_array;
-  const Wanted to{job.work->rule, job.status + job.tiles(), job.out, job.k};
+  const SelectionOutput to{job.work->rule, job.status + job.tiles(), job.out, job.k};
   if (job.kept && on.block() == 0 && on.thread() == 0) keep(job);
-  const Held held(on, on.block(), job.searched());
+  const TileElements held(on, on.block(), job.searched());
   const auto index = [&](uint32_t r, uint32_t c) {
     const uint32_t i = held.row(r) + c;
     return from_array ? i : job.candidates.index[i];

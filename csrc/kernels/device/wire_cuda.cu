@@ -35,13 +35,13 @@ device::SparsePayload payload_of(const SparseFrom& from) {
   return {const_cast<std::byte*>(from.payload), SparseLayout(from.count, from.entries, from.format), from.format};
 }
 
-Findings find(const device::Checked& what, Stream stream) {
+PayloadCheckResult find(const device::PayloadToCheck& what, Stream stream) {
   want_aligned(what.payload);
-  const Temporary memory(sizeof(device::Found), stream);
-  auto* const found = reinterpret_cast<device::Found*>(memory.data());
+  const Temporary memory(sizeof(device::PayloadCheckState), stream);
+  auto* const found = reinterpret_cast<device::PayloadCheckState*>(memory.data());
   Machine machine(stream);
   device::check(machine, what, found);
-  device::Found read_back;
+  device::PayloadCheckState read_back;
   read(&read_back, found, sizeof(read_back), stream);
   return {read_back.sum + uint32_t(what.bytes), read_back.faults};
 }
@@ -57,7 +57,7 @@ void decode_random(float* out, const SparseFrom& from, Stream stream) {
   want_aligned(from.payload);
   want_countable(from.count, from.entries);
   Machine machine(stream);
-  device::decode_random(machine, device::Undraw<Sink>{from.payload, from.count, from.entries, from.format, out});
+  device::decode_random(machine, device::DecodeRandomK<Sink>{from.payload, from.count, from.entries, from.format, out});
 }
 
 }  // namespace
@@ -84,11 +84,11 @@ void decode_random(Store store, float* out, const SparseFrom& from, Stream strea
   store == Store::into ? decode_random<device::Into>(out, from, stream) : decode_random<device::Add>(out, from, stream);
 }
 
-Findings check(const std::byte* payload, uint64_t bytes, uint64_t scales, Stream stream) {
+PayloadCheckResult check(const std::byte* payload, uint64_t bytes, uint64_t scales, Stream stream) {
   return find({payload, bytes, scales, nullptr}, stream);
 }
 
-Findings check_topk(const SparseFrom& from, Stream stream) {
+PayloadCheckResult check_topk(const SparseFrom& from, Stream stream) {
   const device::SparsePayload payload = payload_of(from);
   return find({from.payload, payload.layout.bytes, 0, &payload}, stream);
 }

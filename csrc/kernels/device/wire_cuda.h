@@ -35,10 +35,10 @@ void decode_topk(Store store, float* out, const SparseFrom& from, Stream stream)
 void decode_random(Store store, float* out, const SparseFrom& from, Stream stream);
 
 // The result of checking a payload: its checksum, and the number of invalid scales and misplaced entries.
-struct Findings {
+struct PayloadCheckResult {
   uint32_t checksum, faults;
 };
-Findings check(const std::byte* payload, uint64_t bytes, uint64_t scales, Stream stream);
-Findings check_topk(const SparseFrom& from, Stream stream);
+PayloadCheckResult check(const std::byte* payload, uint64_t bytes, uint64_t scales, Stream stream);
+PayloadCheckResult check_topk(const SparseFrom& from, Stream stream);
 
 }  // namespace pycoll::kernels::cuda

@@ -82,7 +82,7 @@ MpiTransport::MpiTransport(MpiLink& link, int rank, std::vector<Member> members,
   peers_.set_coming([this](int peer) {
     const auto& queue = queues_[index_of(peer, Traffic::p2p, Direction::receive)];
     const bool is_fetching = queue && peers_.has_closed(peer) && queue->has_just_started();
-    return is_fetching ? RemotePeers::Coming::yes : RemotePeers::Coming::unknown;
+    return is_fetching ? RemotePeers::MessagesInFlight::yes : RemotePeers::MessagesInFlight::unknown;
   });
 }
 
@@ -220,7 +220,7 @@ void MpiTransport::advance(MpiQueue& queue, const Transfer* wanted) {
 void MpiTransport::count_pieces(const MpiQueue& queue, size_t finished) {
   if (finished == 0) return;
   pieces_ += finished;
-  Moved moved;
+  LastTransferTimes moved;
   (queue.is_receiving() ? moved.received : moved.sent) = Deadline::last_tick();
   peers_.note_progress(peers_.member_at(queue.peer()), queue.traffic(), moved);
 }

@@ -72,7 +72,7 @@ class MpiTransport final : public Transport, public DeviceMemory {
   double pause_for(const MpiQueue* queue, double waited) const;
   [[noreturn]] void fail(int peer, int code, const char* what);
 
-  const Birth birth_;
+  const ForkDetector birth_;
   MpiLink& link_;
   Mode mode_;
   RemotePeers peers_;

@@ -36,7 +36,7 @@ class MpiCollectives final : public Offload {
   int start(const Collective& collective);
   void wait(Transport& transport, Deadline deadline);
 
-  const Birth birth_;
+  const ForkDetector birth_;
   MpiLink& link_;
   const std::vector<int> ranks_;
   const uint32_t hash_;

@@ -42,15 +42,16 @@ std::string wait_for(MpiLink& link, int rank, MPI_Request (&requests)[2], Deadli
     rest(kLookAtEnd / 10);
     if (turn % 10) continue;
     poll_interrupt();
-    const MpiLink::Life life = link.look_at(rank, Note{});
-    stopped = life == MpiLink::Life::stopped ? stopped + kLookAtEnd : 0;
-    if (life == MpiLink::Life::alive || (life == MpiLink::Life::stopped && stopped < kStopped)) continue;
-    if (life == MpiLink::Life::silent && !link.is_past_patience(rank)) continue;
+    const MpiLink::ProcessLiveness life = link.look_at(rank, Note{});
+    stopped = life == MpiLink::ProcessLiveness::stopped ? stopped + kLookAtEnd : 0;
+    if (life == MpiLink::ProcessLiveness::alive || (life == MpiLink::ProcessLiveness::stopped && stopped < kStopped))
+      continue;
+    if (life == MpiLink::ProcessLiveness::silent && !link.is_past_patience(rank)) continue;
     // What it sent before its end may just have come.
     if (ended() > 0) return "";
-    return life == MpiLink::Life::gone
+    return life == MpiLink::ProcessLiveness::gone
                ? end_of(rank)
-               : concat("rank ", rank, life == MpiLink::Life::stopped ? " is stopped" : " is silent");
+               : concat("rank ", rank, life == MpiLink::ProcessLiveness::stopped ? " is stopped" : " is silent");
   }
 }
 

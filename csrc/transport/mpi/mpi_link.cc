@@ -248,15 +248,18 @@ void MpiLink::take_deaths() {
 #endif
 }
 
-MpiLink::Life MpiLink::look_at(int rank, const Note& question) {
+MpiLink::ProcessLiveness MpiLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex());
   listen_for_notes();
   Other& other = others_[size_t(rank)];
-  if (health_of(rank).is_lost()) return Life::gone;
-  if (!other.remote) return other.process.end() ? Life::gone : other.process.stopped() ? Life::stopped : Life::alive;
-  if (ended_ || silent_ || !has_threads_) return Life::alive;
+  if (health_of(rank).is_lost()) return ProcessLiveness::gone;
+  if (!other.remote)
+    return other.process.end()       ? ProcessLiveness::gone
+           : other.process.stopped() ? ProcessLiveness::stopped
+                                     : ProcessLiveness::alive;
+  if (ended_ || silent_ || !has_threads_) return ProcessLiveness::alive;
   // The question serves as the heartbeat. MPI loses no message, so the detector's own retries are not sent.
-  if (life_of(rank) == Life::alive && take_turn_to_ask(rank)) {
+  if (life_of(rank) == ProcessLiveness::alive && take_turn_to_ask(rank)) {
     send(rank, question);
     detect(Detector::Asked{rank});
   }

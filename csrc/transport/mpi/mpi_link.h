@@ -60,7 +60,7 @@ class MpiLink final : public Link {
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
   void flush() override;
-  Life look_at(int rank, const Note& question) override;
+  ProcessLiveness look_at(int rank, const Note& question) override;
   // Whether the end of the job is to wait no longer for a rank that is silent.
   bool is_past_patience(int rank);
   void heard(int rank) override;
@@ -98,7 +98,7 @@ class MpiLink final : public Link {
 
   static inline std::atomic<int16_t> exposed_{-1};  // the device whose memory MPI got last
   static inline std::atomic<bool> follows_contexts_{false};
-  const Birth birth_;
+  const ForkDetector birth_;
   const MPI_Comm comm_;
   MpiTags tags_;
   MpiBuffers buffers_;

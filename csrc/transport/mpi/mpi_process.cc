@@ -19,7 +19,7 @@ namespace pycoll {
 namespace {
 
 struct MpiProcess {
-  const Birth birth;
+  const ForkDetector birth;
   std::mutex mutex;  // It guards `links`.
   std::vector<MpiLink*> links;
   std::atomic<MpiLink*> first{nullptr};

@@ -37,7 +37,7 @@ class MpiThread {
     for (;;) next()();
   }
 
-  const Birth birth_;
+  const ForkDetector birth_;
   std::mutex mutex_;
   std::condition_variable posted_;
   std::deque<std::packaged_task<void()>> tasks_;

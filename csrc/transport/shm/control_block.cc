@@ -278,13 +278,13 @@ double ControlBlock::silence(int rank) {
   return std::max(0.0, table_ ? table_->seconds_stopped(rank) : processes_[size_t(rank)].seconds_stopped());
 }
 
-Life ControlBlock::life(int rank) {
+ProcessLiveness ControlBlock::life(int rank) {
   if (table_) table_->sweep();
-  if (has_left(rank) || end_of_process(rank)) return Life::gone;
-  if (!(table_ ? table_->stopped(rank) : stopped(rank))) return Life::alive;
+  if (has_left(rank) || end_of_process(rank)) return ProcessLiveness::gone;
+  if (!(table_ ? table_->stopped(rank) : stopped(rank))) return ProcessLiveness::alive;
   const double patience = patience_.load(std::memory_order_relaxed);
   const double seconds = table_ ? table_->seconds_stopped(rank) : processes_[size_t(rank)].seconds_stopped();
-  return patience >= 0 && seconds >= patience ? Life::silent : Life::stopped;
+  return patience >= 0 && seconds >= patience ? ProcessLiveness::silent : ProcessLiveness::stopped;
 }
 
 void ControlBlock::check_any(const std::function<bool()>& ready) {

@@ -72,11 +72,13 @@ class ControlBlock final : public Peers, public Wakeup {
   void check(const std::vector<int>& awaited, const std::function<bool()>& ready) override;
   void check_deaths(const std::function<bool()>& ready) override;
   [[noreturn]] void expire(const std::vector<int>& awaited) override;
-  void set_patience(const Patience& patience) override { patience_.store(patience.stopped, std::memory_order_relaxed); }
+  void set_patience(const PeerTimeouts& patience) override {
+    patience_.store(patience.stopped, std::memory_order_relaxed);
+  }
   void set_group(Peers* group, const std::vector<int>& ranks) override { group_ = group, group_ranks_ = ranks; }
   double silence(int rank) override;
   bool stopped(int rank) const override;
-  Life life(int rank) override;
+  ProcessLiveness life(int rank) override;
   // Whether the rank has left or ended, by inspecting its process now.
   bool is_gone(int rank);
 

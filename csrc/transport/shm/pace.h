@@ -5,10 +5,10 @@
 
 namespace pycoll {
 
-class Pace {
+class ProbeSchedule {
  public:
   // Schedules a probe every `every` seconds, and never less than `least` seconds apart.
-  Pace(double every, double least) : every_(every), least_(least) {}
+  ProbeSchedule(double every, double least) : every_(every), least_(least) {}
 
   // Returns true if a probe is due, and counts it as made. `now` is in seconds. `moved` is the bytes that the current
   // operation has moved since the last call, or 0 at its start.

@@ -38,7 +38,7 @@ int wanted(const char* variable, std::string_view no, std::string_view yes) {
 
 }  // namespace
 
-std::string describe(const Findings& f) {
+std::string describe(const ProbeMeasurements& f) {
   if (f.flag_ns == 0) return concat("not probed; stores ", f.streams ? "streaming" : "ordinary");
   const std::string flag = concat("a flag takes ", f.flag_ns, " ns to the farthest rank");
   const std::string chosen = concat("; chosen: ", f.streams ? "streaming" : "ordinary", " stores");
@@ -137,7 +137,7 @@ void ShmTransport::probe(Deadline deadline) {
   asking_ = false;
   const double begin = seconds();
   const size_t places = allocate(2 * kProbedBytes);
-  Findings found;
+  ProbeMeasurements found;
   int farthest = 1;
   const std::vector<int> peers = probed_peers();
   for (const int peer : peers) {
@@ -166,7 +166,7 @@ void ShmTransport::probe(Deadline deadline) {
   pace_.back_off(begin, seconds());
 }
 
-void ShmTransport::choose(Findings found) {
+void ShmTransport::choose(ProbeMeasurements found) {
   found.streams = found.flag_ns > kFarNs && (crowded_ || found.streaming_us < found.ordinary_us);
   findings_ = found;
 }

@@ -6,7 +6,7 @@
 
 namespace pycoll {
 
-struct Findings {
+struct ProbeMeasurements {
   float flag_ns = 0;      // one way, to the farthest rank; 0: never probed
   float ordinary_us = 0;  // kProbedBytes both ways through bounce buffers, by each kind of store
   float streaming_us = 0;
@@ -14,6 +14,6 @@ struct Findings {
 };
 
 // Formats findings: "a flag takes 26 ns to the farthest rank; 32 KiB both ways take 2.1 us by ordinary stores, ...".
-std::string describe(const Findings& findings);
+std::string describe(const ProbeMeasurements& findings);
 
 }  // namespace pycoll

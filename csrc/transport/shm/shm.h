@@ -132,7 +132,7 @@ class ShmTransport final : public Transport, public SharedMemory {
   std::vector<int> probed_peers() const;
   void probe(Deadline deadline);
   void read_environment();
-  void choose(Findings found);
+  void choose(ProbeMeasurements found);
   void take_findings(Deadline deadline);
   uint8_t choices() const;
   void barrier_with(int peer, Deadline deadline);
@@ -176,8 +176,8 @@ class ShmTransport final : public Transport, public SharedMemory {
   bool is_suspended_ = false;  // This rank has arrived at the last barrier, and has yet to wait for the others.
   uint64_t long_allocations_ = 0;
   int forced_stores_ = -1, forced_single_copy_ = -1;  // by the user: 0 or 1
-  Findings findings_;                                 // Only rank 0 has them; the others know just its choices.
-  Pace pace_;                                         // the schedule of probes
+  ProbeMeasurements findings_;                        // Only rank 0 has them; the others know just its choices.
+  ProbeSchedule pace_;                                // the schedule of probes
   uint32_t probes_ = 0;
   std::vector<uint64_t> probed_array_;  // private memory that probes copy; begins with its address
   bool probed_ = false, reads_private_ = false, all_read_private_ = false;

@@ -36,7 +36,7 @@ int Rank::Group::place_of(int rank) const {
   return found != members.end() && *found == rank ? int(found - members.begin()) : -1;
 }
 
-void Rank::Group::send(int to, LetterKind kind, std::string bytes) {
+void Rank::Group::send(int to, MembershipMessageKind kind, std::string bytes) {
   owner.link_.send(
       members[size_t(to)], Link::Traffic::membership,
       {Message::Kind::letter, generation, int(kind), std::make_shared<const std::string>(std::move(bytes))});
@@ -47,7 +47,7 @@ void Rank::Group::listen_to(int place) {
 }
 
 // As in the product, all agreements use the first group's view.
-liveness::Sight Rank::Group::look_at(int place) {
+liveness::MemberLiveness Rank::Group::look_at(int place) {
   const int rank = members[size_t(place)];
   return owner.groups_.front().view.sight(rank, owner.link_.look_at(rank));
 }
@@ -265,7 +265,7 @@ void Rank::hear_letters() {
     if (letter.a > generation() || !groups_[size_t(letter.a)].agreement || !listens_to_[size_t(from)]) {
       letters_.push_back({from, std::move(letter)});
     } else if (Group& group = groups_[size_t(letter.a)]; letter.a >= generation() - 1 && group.place_of(from) >= 0) {
-      group.agreement->on_received(group, group.place_of(from), LetterKind(letter.b), *letter.bytes,
+      group.agreement->on_received(group, group.place_of(from), MembershipMessageKind(letter.b), *letter.bytes,
                                    world_.clock.now());
       if (letter.a < generation()) group.agreement->post(group);
     }

@@ -11,7 +11,7 @@
 
 namespace simulation {
 
-using liveness::GroupView, pycoll::elastic::Agreement, pycoll::elastic::LetterKind;
+using liveness::GroupView, pycoll::elastic::Agreement, pycoll::elastic::MembershipMessageKind;
 
 class Rank final : Clock::Target, Network::Process, Link::Owner {
  public:
@@ -54,10 +54,10 @@ class Rank final : Clock::Target, Network::Process, Link::Owner {
     int size() const { return int(members.size()); }
     int place_of(int rank) const;
     bool is_sparse() const { return size() > owner.world_.scenario.few; }
-    void send(int to, LetterKind kind, std::string bytes) override;
+    void send(int to, MembershipMessageKind kind, std::string bytes) override;
     void listen_to(int place) override;
     bool has_sent(int to) override { return owner.link_.has_sent(members[size_t(to)], Link::Traffic::membership); }
-    liveness::Sight look_at(int place) override;
+    liveness::MemberLiveness look_at(int place) override;
     std::vector<int> suspects() override;
 
     Rank& owner;

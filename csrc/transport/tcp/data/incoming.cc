@@ -107,12 +107,15 @@ bool Incoming::begin_chunk(Stream& stream) {
 // Behind an early chunk there may be one of another tag, or one that another stream has failed to bring.
 bool Incoming::may_hide_wanted(const Frame& frame) const {
   const bool may_repeat = !ordered_ && streams_.size() > 1;
-  return std::ranges::any_of(wanted_, [&](const Wanted& wanted) { return may_repeat || wanted.tag != frame.tag; });
+  return std::ranges::any_of(wanted_,
+                             [&](const PostedReceive& wanted) { return may_repeat || wanted.tag != frame.tag; });
 }
 
 // Returns the index of the chunk's message in `wanted_`, or wanted_.size().
 size_t Incoming::place_of(const Frame& frame) const {
-  const auto is_it = [&](const Wanted& wanted) { return wanted.number == frame.message && wanted.tag == frame.tag; };
+  const auto is_it = [&](const PostedReceive& wanted) {
+    return wanted.number == frame.message && wanted.tag == frame.tag;
+  };
   return size_t(std::ranges::find_if(wanted_, is_it) - wanted_.begin());
 }
 
@@ -120,7 +123,7 @@ size_t Incoming::place_of(const Frame& frame) const {
 Bytes Incoming::landing(const Frame& frame) const {
   const size_t place = place_of(frame);
   PYCOLL_CHECK_AS(TransportError, place < wanted_.size(), "tcp: message ", frame.message, " came again");
-  const Wanted& wanted = wanted_[place];
+  const PostedReceive& wanted = wanted_[place];
   PYCOLL_CHECK_AS(TransportError, frame.total == wanted.to.size(), "tcp: got a message of ", uint64_t(frame.total),
                   " bytes, wanted ", wanted.to.size());
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing && frame.at <= wanted.to.size() - frame.bytes,
@@ -162,7 +165,7 @@ bool Incoming::receive(Stream& stream) {
   std::optional<size_t> got;
   try {
     got = stream.connection->read(to);
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
     failed_ = true;
     got = 0;
   }
@@ -195,7 +198,7 @@ void Incoming::finish_chunk(Stream& stream) {
 // side by side, and none of them may go on writing into a message that is done.
 void Incoming::land(const Frame& frame) {
   const auto place = wanted_.begin() + ptrdiff_t(place_of(frame));
-  Wanted& wanted = *place;
+  PostedReceive& wanted = *place;
   PYCOLL_CHECK_AS(TransportError, frame.bytes <= wanted.missing, "tcp: chunks of message ", frame.message, " overlap");
   const bool last = frame.bytes == wanted.missing;
   for (const auto& other : streams_)
@@ -215,7 +218,7 @@ void Incoming::want(Bytes to, bool& done, uint32_t tag) {
 }
 
 void Incoming::take_early() {
-  std::erase_if(early_, [&](const Early& early) {
+  std::erase_if(early_, [&](const UnexpectedChunk& early) {
     const Frame& frame = early.frame;
     if (is_early(frame)) return false;
     if (is_spare(frame)) return true;

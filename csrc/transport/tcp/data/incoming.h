@@ -48,7 +48,7 @@ class Incoming {
   bool broken() const;
 
  private:
-  struct Wanted {
+  struct PostedReceive {
     uint32_t tag, number;
     Bytes to;
     size_t missing;
@@ -72,7 +72,7 @@ class Incoming {
 
   // A chunk without a posted receive, copied aside so that it does not block its stream. A compressed chunk is also
   // held here, and decoded once it is complete and its receive is posted.
-  struct Early {
+  struct UnexpectedChunk {
     Frame frame;
     std::vector<std::byte> bytes;
   };
@@ -96,10 +96,10 @@ class Incoming {
   Stream* last_ = nullptr;  // the stream that brought the last chunk
   bool ordered_ = false, called_ = false, failed_ = false;
   bool has_cut_header_ = false;         // A stream has ended within the header of a frame.
-  std::deque<Wanted> wanted_;           // the posted receives that are not complete
+  std::deque<PostedReceive> wanted_;    // the posted receives that are not complete
   std::array<uint32_t, kTags> next_{};  // by tag, the number of the first message that nobody has wanted
   std::vector<std::byte> nowhere_;      // the destination of duplicate chunks
-  std::vector<Early> early_;
+  std::vector<UnexpectedChunk> early_;
   std::vector<Frame> cut_;  // chunks within which streams have ended
 };
 

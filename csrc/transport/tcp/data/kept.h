@@ -12,7 +12,7 @@
 
 namespace pycoll::tcp {
 
-class Kept {
+class UnackedChunks {
  public:
   // A copy of a chunk's bytes, since the message's memory may be reused before they arrive.
   struct Copy {

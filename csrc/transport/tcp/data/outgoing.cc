@@ -205,7 +205,7 @@ bool Outgoing::begin_chunk(Stream& stream) {
   ++next->open;
   if (frame.compressed) bytes = compressed;
   if (keeps_) {
-    begin(stream, frame, std::make_shared<Kept::Copy>(std::vector<std::byte>(bytes.begin(), bytes.end())));
+    begin(stream, frame, std::make_shared<UnackedChunks::Copy>(std::vector<std::byte>(bytes.begin(), bytes.end())));
     return true;
   }
   if (frame.compressed) bytes = stream.compressed = std::vector(bytes.begin(), bytes.end());
@@ -232,7 +232,7 @@ double Outgoing::link_rate() {
   return link_rate_.get();
 }
 
-void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy) {
+void Outgoing::begin(Stream& stream, const Frame& frame, std::shared_ptr<UnackedChunks::Copy> copy) {
   if (round_trip_ == 0) note_round_trip(stream);
   stream.batch[stream.chunks++] = {frame, copy->bytes};
   stream.copy = copy;
@@ -298,7 +298,7 @@ bool Outgoing::begin_late(Stream& stream, double times_patience) {
   const double since = stream.kept.since(Deadline::now());
   for (const auto& owner : streams_) {
     if (owner.get() == &stream) continue;
-    Kept::Chunk* late = owner->kept.late(since - times_patience * owner->patience);
+    UnackedChunks::Chunk* late = owner->kept.late(since - times_patience * owner->patience);
     if (!late && owner->held_from) late = owner->kept.behind(*owner->held_from);
     if (!late) continue;
     late->elsewhere = true;
@@ -328,7 +328,7 @@ bool Outgoing::write(Stream& stream) {
   const double began = meter_ ? Deadline::now() : 0;
   try {
     accepted = stream.connection->write(std::span(from).first(parts), memory);
-  } catch (const Socket::Broken& error) {
+  } catch (const Socket::SocketError& error) {
     return lose(error.what());
   }
   if (!accepted) return stream.writable = false;

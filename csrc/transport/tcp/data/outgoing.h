@@ -99,12 +99,12 @@ class Outgoing final : public SharedWindow::Sender {
     double speed = 0;               // bytes per second; 0: the connection is not made yet
     int pause = 0, next_pause = 1;  // calls of share() that a slow stream sits out, now and next time
     std::array<Chunk, kBatch> batch{};
-    size_t chunks = 0, written = 0;       // chunks in the batch; bytes written of the first, with its frame
-    std::shared_ptr<Kept::Copy> copy{};   // the current chunk, where chunks are kept
+    size_t chunks = 0, written = 0;               // chunks in the batch; bytes written of the first, with its frame
+    std::shared_ptr<UnackedChunks::Copy> copy{};  // the current chunk, where chunks are kept
     std::vector<std::byte> compressed{};  // Where they are not kept, only the last chunk of a batch can be compressed.
     uint64_t given = 0;                   // bytes handed to the kernel
     uint64_t metered = 0;                 // bytes reported to the meter as arrived
-    Kept kept{};
+    UnackedChunks kept{};
     double patience = 1;  // seconds after which a chunk counts as late, relative to another stream
     // The bytes that have left, while this stream probes the round trip and another one can send.
     std::optional<uint64_t> held_from{};
@@ -118,7 +118,7 @@ class Outgoing final : public SharedWindow::Sender {
   bool begin_batch(Stream& stream);
   Message* next_message();
   bool begin_chunk(Stream& stream);
-  void begin(Stream& stream, const Frame& frame, std::shared_ptr<Kept::Copy> copy);
+  void begin(Stream& stream, const Frame& frame, std::shared_ptr<UnackedChunks::Copy> copy);
   bool should_compress(Coding coding, size_t bytes);
   double link_rate();
   void update();

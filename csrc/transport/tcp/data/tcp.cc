@@ -44,7 +44,7 @@ TcpTransport::TcpTransport(std::shared_ptr<TcpLink> link, int rank, std::vector<
       look_(crowded && node ? std::clamp(kLookPerRank * node->size(), kLookAtPeers, kRarestLook) : kLookAtPeers),
       channels_(size_t(kTraffics) * size_t(size())) {
   epoll_.set(visits_->fd(), EPOLLIN | EPOLLET, tcp::Name::kNews);
-  visits_->on_progress = [this](uint64_t name, Moved moved) {
+  visits_->on_progress = [this](uint64_t name, LastTransferTimes moved) {
     const uint64_t channel = tcp::Name::of(name).channel;
     peers_.note_progress(int(channel / kTraffics), Traffic(channel % kTraffics), moved);
   };
@@ -296,10 +296,11 @@ void TcpTransport::look_around(const std::function<bool()>& ready, int peer, Dea
 
 // Whether data may still come from a peer that has left or ended. Its connections were accepted before it wrote to
 // them, and end only after all its data.
-RemotePeers::Coming TcpTransport::coming(int peer) {
+RemotePeers::MessagesInFlight TcpTransport::coming(int peer) {
   take_visits();
   const bool open = channel(peer, Traffic::collective).incoming.open() || channel(peer, Traffic::p2p).incoming.open();
-  return open && link_->may_deliver(peers_.address(peer).rank) ? RemotePeers::Coming::yes : RemotePeers::Coming::no;
+  return open && link_->may_deliver(peers_.address(peer).rank) ? RemotePeers::MessagesInFlight::yes
+                                                               : RemotePeers::MessagesInFlight::no;
 }
 
 void TcpTransport::prepare() {

@@ -106,11 +106,11 @@ class TcpTransport final : public Transport, private Wakeup {
   void move(uint64_t name, uint32_t events);
   bool poll(double seconds);
   bool expects_long_wait(int peer) const;
-  RemotePeers::Coming coming(int peer);
+  RemotePeers::MessagesInFlight coming(int peer);
   void look_around(const std::function<bool()>& ready, int peer, Deadline deadline);
 
   const std::shared_ptr<TcpLink> link_;
-  const std::shared_ptr<tcp::Visits> visits_;
+  const std::shared_ptr<tcp::AcceptQueue> visits_;
   tcp::Epoll& epoll_;
   RemotePeers peers_;
   const std::shared_ptr<Compressor> compression_ = std::make_shared<Compressor>();

@@ -18,7 +18,7 @@ std::vector<Socket> listen_at_one_port(const std::vector<std::string>& hosts, in
       if (!listener) break;
       // A rank's connection then comes with its hello, and never waits among the visitors, where others could push it
       // out.
-      listener.defer_accept(Visitor::kGreeting);
+      listener.defer_accept(PendingSocket::kGreeting);
       listeners.push_back(std::move(listener));
     }
     if (listeners.size() == hosts.size()) return listeners;
@@ -72,17 +72,17 @@ void Acceptor::take_visitor(Socket socket) {
   // Edge-triggered with TLS, because the bytes of the handshake are another thread's to read.
   link_.epoll.set(fd, EPOLLIN | EPOLLRDHUP | (link_.authenticator.tls() ? uint32_t(EPOLLET) : 0),
                   kVisitor + uint64_t(fd));
-  visitors_.add(std::move(socket), Visitor::kGreeting * link_.connections.handshake_factor(),
+  visitors_.add(std::move(socket), PendingSocket::kGreeting * link_.connections.handshake_factor(),
                 link_.connections.handshakes(), kVisitor + uint64_t(fd));
   greet(fd);
   if (visitors_.oldest_must_leave()) admit_or_refuse(visitors_.take_oldest());
 }
 
 void Acceptor::greet(int fd) {
-  if (std::optional<Visitor> visitor = visitors_.read(fd)) admit_or_refuse(std::move(*visitor));
+  if (std::optional<PendingSocket> visitor = visitors_.read(fd)) admit_or_refuse(std::move(*visitor));
 }
 
-void Acceptor::admit_or_refuse(Visitor visitor) {
+void Acceptor::admit_or_refuse(PendingSocket visitor) {
   link_.epoll.drop(visitor.socket.fd());
   const bool proven = visitor.has_greeted() && visitor.hello.purpose == Hello::Purpose::connect &&
                       link_.authenticator.may_be(visitor.hello.from, visitor.socket) &&
@@ -96,7 +96,7 @@ void Acceptor::admit_or_refuse(Visitor visitor) {
 }
 
 // A caller that merely hung up is not recorded, since ranks cancel dials when both ends have dialled.
-void Acceptor::note_refusal(const Visitor& visitor) {
+void Acceptor::note_refusal(const PendingSocket& visitor) {
   const Tls& tls = *visitor.socket.tls();
   const Tls::Failure failure =
       visitor.has_greeted() ? Tls::Failure{"no rank", "it is not the rank that it says it is"} : tls.failure();

@@ -64,13 +64,13 @@ class Acceptor {
   void accept(Socket& listener);
   void take_visitor(Socket socket);
   void greet(int fd);
-  void admit_or_refuse(Visitor visitor);
-  void note_refusal(const Visitor& visitor);
+  void admit_or_refuse(PendingSocket visitor);
+  void note_refusal(const PendingSocket& visitor);
 
   const Parts link_;
   std::vector<Socket> listeners_;
   const uint16_t port_;
-  Visitors visitors_;
+  PendingSockets visitors_;
   std::vector<Refusal> refusals_;
   bool accept_failed_ = false;
   std::atomic<uint64_t> refused_{0};

@@ -37,15 +37,15 @@ void RankCertificates::pin(const std::map<int, PeerCertificate>& announced) {
 void RankCertificates::send_message(int rank, const std::string& message) {
   const std::lock_guard lock(link_.mutex_);
   NoteStream& notes = link_.notes_.at(rank);
-  for (size_t at = 0; at < message.size(); at += sizeof(Word::value)) {
-    Word word{Word::Kind::message, uint32_t(message.size() - at)};
+  for (size_t at = 0; at < message.size(); at += sizeof(ControlMessage::value)) {
+    ControlMessage word{ControlMessage::Kind::message, uint32_t(message.size() - at)};
     std::memcpy(&word.value, message.data() + at, std::min<size_t>(word.number, sizeof word.value));
     notes.queue(word);
   }
   notes.write();
 }
 
-void RankCertificates::receive(int rank, const Word& word) {
+void RankCertificates::receive(int rank, const ControlMessage& word) {
   if (!link_.is_secure()) return;
   std::string& message = partial_messages_[rank];
   if (message.size() < kMostMessageBytes)
@@ -66,7 +66,7 @@ void RankCertificates::expel(int rank) {
   PYCOLL_CHECK(rank >= 0 && rank < link_.size() && rank != link_.rank(), "expel: rank ", link_.rank(), " got rank ",
                rank, ", wanted another of ", link_.size());
   const std::lock_guard lock(link_.mutex_);
-  if (link_.notes_.contains(rank)) link_.send(rank, Word{Word::Kind::goodbye, 0, true});
+  if (link_.notes_.contains(rank)) link_.send(rank, ControlMessage{ControlMessage::Kind::goodbye, 0, true});
   link_.connections_.drop(rank);
   link_.detect(liveness::Detector::Removed{rank, liveness::PeerState::dead});
 }

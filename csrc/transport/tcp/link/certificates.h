@@ -33,7 +33,7 @@ class RankCertificates {
   // Returns the messages that have arrived, with their senders. It waits up to `seconds` for the first.
   std::vector<std::pair<int, std::string>> take_messages(double seconds);
   // Takes the next part of a message. The link's thread calls it with the mutex held.
-  void receive(int rank, const Word& word);
+  void receive(int rank, const ControlMessage& word);
 
  private:
   TcpLink& link_;  // Its mutex guards the rest.

@@ -18,14 +18,14 @@ constexpr size_t kLeastLowWaterMark = 4 << 10;  // Fewer bytes come in three pac
 
 std::optional<size_t> Connection::write(std::span<const iovec> from, Memory memory) {
   const std::lock_guard lock(mutex_);
-  if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::Broken{failed_ ? ECONNRESET : EPIPE};
+  if (state_ == State::ended || orphaned_ || incoming_total_) throw Socket::SocketError{failed_ ? ECONNRESET : EPIPE};
   try {
     if (is_writable()) {
       const std::optional<size_t> accepted = socket_.write(from);
       if (accepted) keep(from, *accepted, memory);
       return accepted;
     }
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     note_break(broken.error);
   }
   if (wanted_) std::exchange(wanted_, {})();
@@ -82,7 +82,7 @@ void Connection::forget_loans() {
 std::optional<size_t> Connection::read(std::span<const iovec> to) {
   const std::lock_guard lock(mutex_);
   if (drained_.size()) return read_drained(to);
-  if (state_ == State::ended && failed_) throw Socket::Broken{ECONNRESET};
+  if (state_ == State::ended && failed_) throw Socket::SocketError{ECONNRESET};
   if (state_ == State::ended) return 0;
   if (state_ == State::down || state_ == State::greeting) return {};
   try {
@@ -90,7 +90,7 @@ std::optional<size_t> Connection::read(std::span<const iovec> to) {
     received_ += got.value_or(0);
     if (got != 0u) return got;
     note_break(0);
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     note_break(broken.error);
   }
   return {};
@@ -134,7 +134,7 @@ void Connection::set_low_water_mark(size_t bytes) {
   if (std::exchange(low_water_mark_, bytes) != bytes) socket_.set_low_water_mark(bytes);
 }
 
-void Connection::watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name) {
+void Connection::watch(std::shared_ptr<AcceptQueue> visits, uint32_t events, uint64_t name) {
   const std::lock_guard lock(mutex_);
   visits_ = std::move(visits);
   events_ = events | EPOLLET;
@@ -259,7 +259,7 @@ void Connection::attach(Socket socket) {
   const iovec from[] = {{&own, sizeof own}, {padding.data(), padding.size()}};
   try {
     if (socket_.write(from) != sizeof own + padding.size()) note_break(ENOBUFS);
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     note_break(broken.error);
   }
   if (visits_ && !visits_->epoll().set(socket_.fd(), events_, name_)) note_break(ENOSPC);
@@ -311,8 +311,8 @@ void Connection::report_arrivals(double now) {
     const uint64_t count = offset + direction.count;
     return std::exchange(before, count) == count ? 0 : now - direction.age;
   };
-  const Moved moved{time_of(arrived_out_, acknowledged_, arrivals.sent),
-                    time_of(arrived_in_, received_, arrivals.received)};
+  const LastTransferTimes moved{time_of(arrived_out_, acknowledged_, arrivals.sent),
+                                time_of(arrived_in_, received_, arrivals.received)};
   if (moved.sent > 0) samples_->delayed_until = std::max(samples_->delayed_until, moved.sent + arrivals.delay);
   if (!visits_ || moved.last() <= 0) return;
   samples_->moved = std::max(samples_->moved, moved.last());
@@ -365,7 +365,7 @@ bool Connection::read_preamble() {
       if (!got || *got == 0) return false;
       preamble_read_ += *got;
     }
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     note_break(broken.error);
     return false;
   }
@@ -391,7 +391,7 @@ void Connection::replay() {
       if (!accepted) return;
       written_ += *accepted;
     }
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     return note_break(broken.error);
   }
   state_ = State::open;
@@ -410,7 +410,7 @@ void Connection::drain() {
       if (!released_) drained_.append({buffer.data(), *got});
     }
     if (got) note_break(0);
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     note_break(broken.error);
   }
   if (received_ > before) wake();

@@ -53,7 +53,8 @@ class Connection {
 
   // ---- For its user.
 
-  // Writes or reads like Socket. They raise Broken only once the stream has ended; read() returns 0 at an orderly end.
+  // Writes or reads like Socket. They raise SocketError only once the stream has ended; read() returns 0 at an orderly
+  // end.
   std::optional<size_t> write(std::span<const iovec> from, Memory memory = Memory::transient);
   std::optional<size_t> read(std::span<const iovec> to);
   // Defers the wakeup after a short read until `due` more bytes, which the peer has begun to send, have arrived.
@@ -65,7 +66,7 @@ class Connection {
   void reclaim_all();
   // Routes the events of its sockets, and notice that it is ready again or has ended, to that epoll under `name`.
   // Raises TransportError.
-  void watch(std::shared_ptr<Visits> visits, uint32_t events, uint64_t name);
+  void watch(std::shared_ptr<AcceptQueue> visits, uint32_t events, uint64_t name);
   // Returns the bytes that were written and are not yet acknowledged.
   size_t unanswered();
   // Returns the bytes written and read so far.
@@ -171,7 +172,7 @@ class Connection {
   bool far_ = false;
   size_t unsent_limit_ = 0;
   size_t low_water_mark_ = 1, highest_mark_ = 0;  // These are the present socket's.
-  std::shared_ptr<Visits> visits_;
+  std::shared_ptr<AcceptQueue> visits_;
   uint32_t events_ = 0;
   uint64_t name_ = 0;
 };

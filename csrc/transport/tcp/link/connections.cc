@@ -109,21 +109,21 @@ Connections::Entry* Connections::find_or_welcome(Key key, const Description& des
   return found == entries_.end() ? nullptr : &found->second;
 }
 
-void Connections::on_received(int rank, const Word& word) {
-  if (word.kind == Word::Kind::park) return park(rank);
+void Connections::on_received(int rank, const ControlMessage& word) {
+  if (word.kind == ControlMessage::Kind::park) return park(rank);
   const Key key{rank, word.number};
   if (key.is_control()) return;
-  if (word.kind == Word::Kind::call) {
+  if (word.kind == ControlMessage::Kind::call) {
     unpark(rank);
     if (find_or_welcome(key, std::bit_cast<Description>(word.value))) decide(Reconnect::DialRequested{key});
   } else if (const auto found = entries_.find(key); found != entries_.end()) {
     found->second.heard_closed = true;
-    if (word.value == Word::kLost)
+    if (word.value == ControlMessage::kLost)
       found->second.connection->fail();
     else
       found->second.connection->finish(word.value);
   } else if (!is_own(key) && peers_[rank].opened.insert((word.number + 1) / 2)) {  // It has never got here.
-    owner_.send(rank, {Word::Kind::close, word.number, 0});
+    owner_.send(rank, {ControlMessage::Kind::close, word.number, 0});
   }
   tend(key, false);
 }
@@ -178,7 +178,8 @@ void Connections::tend(Key key, bool ending) {
   if (fd >= 0 && std::exchange(entry.events, events) != events) epoll_.set(fd, events, name_of(key));
   const std::optional<uint64_t> total = connection.total();
   if (key.is_data() && (total || state == State::ended) && !std::exchange(entry.closed, true))
-    owner_.send(key.rank, {Word::Kind::close, key.number, connection.has_failed() ? Word::kLost : total.value_or(0)});
+    owner_.send(key.rank, {ControlMessage::Kind::close, key.number,
+                           connection.has_failed() ? ControlMessage::kLost : total.value_or(0)});
   if (key.is_control()) owner_.attend(key.rank);
   if (peer.parked_at && connection.is_wanted()) unpark(key.rank);
   using Phase = Reconnect::Phase;

@@ -21,7 +21,7 @@ class Connections {
 
   // The callbacks that the link provides.
   struct Owner {
-    virtual void send(int rank, const Word& word) = 0;
+    virtual void send(int rank, const ControlMessage& word) = 0;
     // Hands over a data connection that the rank has opened. Dropping it closes it.
     virtual void welcome(int rank, const Description& description, SharedConnection connection) = 0;
     // Reports activity on the rank's control connection.
@@ -79,7 +79,7 @@ class Connections {
   // Admits a socket whose hello is authenticated. Returns false if it is refused.
   bool admit(const Hello& hello, Socket socket);
   // Handles a control message about a connection.
-  void on_received(int rank, const Word& word);
+  void on_received(int rank, const ControlMessage& word);
   void handle(uint64_t name, uint32_t events);
   // Runs what is due, and returns the time of the next call. `has_visitors` means that callers wait to be admitted.
   double advance(double now, bool has_visitors);

@@ -15,7 +15,7 @@ Dial::Dial(Route route, double seconds, int rank, std::string prefix)
       prefix_(std::move(prefix)) {
   try {
     socket_ = Socket::connect(route_.to, route_.interface);
-  } catch (const Socket::Broken& broken) {
+  } catch (const Socket::SocketError& broken) {
     fail(broken.error);
   }
 }
@@ -49,7 +49,7 @@ void Dial::secure(Handshakes& handshakes, uint64_t name) {
 void Dial::shake_hands(const Authenticator& authenticator) {
   try {
     if (!socket_.shake_hands()) return;
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
     return fail(Why::dropped);
   }
   if (!authenticator.may_be(rank_, socket_)) return fail(Why::stranger);
@@ -69,7 +69,7 @@ bool Dial::send(const void* data, size_t bytes) {
   const iovec from[] = {{const_cast<char*>(prefix.data()), prefix.size()}, {const_cast<void*>(data), bytes}};
   try {
     if (socket_.write(from) != prefix.size() + bytes) fail(ENOBUFS);
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
     fail(Why::dropped);
   }
   return step_ != Step::failed;
@@ -80,7 +80,7 @@ void Dial::read_answer(const Authenticator& authenticator) {
   std::optional<size_t> got = 0;
   try {
     got = socket_.read(to);
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
   }
   if (got == 0u) return fail(Why::dropped);
   got_ += got.value_or(0);
@@ -112,9 +112,9 @@ std::string Dial::trouble() const {
       case Why::dropped:
       case Why::stranger: return "another process answers there, which does not have this job's key";
       default:
-        return concat(Socket::Broken{error_}.what(), error_ == ENETUNREACH || error_ == EHOSTUNREACH
-                                                         ? ", as when the address is wrong or its host is down"
-                                                         : "");
+        return concat(Socket::SocketError{error_}.what(), error_ == ENETUNREACH || error_ == EHOSTUNREACH
+                                                              ? ", as when the address is wrong or its host is down"
+                                                              : "");
     }
   };
   return concat(route_.to.text(), ": ", refusal_.empty() ? explanation() : refusal_);

@@ -31,7 +31,8 @@ void Connections::run_actions() {
         if (auto dial = dials_.extract(key)) dial.mapped().socket().reset();
         break;
       case Kind::request_dial:
-        owner_.send(key.rank, {Word::Kind::call, key.number, std::bit_cast<uint64_t>(entries_.at(key).description)});
+        owner_.send(key.rank,
+                    {ControlMessage::Kind::call, key.number, std::bit_cast<uint64_t>(entries_.at(key).description)});
         break;
       case Kind::invite: owner_.invite(key.rank); break;
     }
@@ -65,7 +66,7 @@ void Connections::advance_dial(Key key, Entry& entry) {
     hello.description = entry.description;
     dial.greet(authenticator_.sign(hello, key.rank));
   }
-  if (found->second.step() == Dial::Step::securing) reconnect_.handle(Reconnect::Securing{key}, Deadline::now());
+  if (found->second.step() == Dial::Step::securing) reconnect_.handle(Reconnect::TlsStarted{key}, Deadline::now());
   if (found->second.step() < Dial::Step::answered) return;
   auto finished = dials_.extract(found);
   Dial& dial = finished.mapped();
@@ -109,7 +110,7 @@ bool Connections::admit(const Hello& hello, Socket socket) {
     routes(key.rank).note_caller(source, !got_through && reconnect_.has_dialed_in_vain(key, Deadline::now()));
     if (socket.write(from) != sizeof answer) return true;
     entry->is_direct &= answer.detail != 0;
-  } catch (const Socket::Broken&) {  // The caller has given this attempt up.
+  } catch (const Socket::SocketError&) {  // The caller has given this attempt up.
     return true;
   }
   entry->serial = hello.serial;

@@ -50,7 +50,7 @@ void Handshakes::advance(Handshake& handshake) {
   const int fd = handshake.socket.fd();
   try {
     if (!handshake.socket.shake_hands()) return void(epoll_.set(fd, EPOLLIN | EPOLLONESHOT, uint64_t(fd)));
-  } catch (const Socket::Broken&) {  // The socket keeps the error for its owner.
+  } catch (const Socket::SocketError&) {  // The socket keeps the error for its owner.
   }
   epoll_.drop(fd);
   handshake.socket.close();

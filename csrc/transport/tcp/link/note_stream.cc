@@ -8,20 +8,20 @@ void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
   to.insert(to.end(), begin, begin + bytes);
 }
 
-bool is_awaited(Word::Kind kind) {
-  using Kind = Word::Kind;
+bool is_awaited(ControlMessage::Kind kind) {
+  using Kind = ControlMessage::Kind;
   return kind != Kind::heartbeat && kind != Kind::ping && kind != Kind::handshake_ping && kind != Kind::reply &&
          kind != Kind::park && kind != Kind::ended;
 }
 
 }  // namespace
 
-void NoteStream::send(const Word& word, const Note* note) {
+void NoteStream::send(const ControlMessage& word, const Note* note) {
   queue(word, note);
   write();
 }
 
-void NoteStream::queue(const Word& word, const Note* note) {
+void NoteStream::queue(const ControlMessage& word, const Note* note) {
   append(out_, &word, sizeof word);
   if (note) append(out_, note, sizeof *note);
   since_mark_ += sizeof word + (note ? sizeof *note : 0);
@@ -35,7 +35,7 @@ void NoteStream::write() {
     std::optional<size_t> accepted;
     try {
       accepted = connection_->write(from);
-    } catch (const Socket::Broken&) {
+    } catch (const Socket::SocketError&) {
       return out_.clear();
     }
     if (!accepted) return;
@@ -50,7 +50,7 @@ std::optional<size_t> NoteStream::receive() {
     const std::optional<size_t> got = connection_->read(to);
     append(in_, buffer, got.value_or(0));
     return got;
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
     return 0;
   }
 }

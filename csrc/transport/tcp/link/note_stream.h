@@ -9,7 +9,7 @@
 namespace pycoll::tcp {
 
 // A fixed-size control message, which stands alone or precedes a Note.
-struct Word {
+struct ControlMessage {
   enum class Kind : uint32_t {
     heartbeat,  // number: as Hello::detail; value: as Hello::asks
     note,
@@ -45,9 +45,9 @@ class NoteStream {
   Connection& connection() const { return *connection_; }
 
   // Sends a message as far as the kernel accepts it, and leaves the rest to write().
-  void send(const Word& word, const Note* note = nullptr);
+  void send(const ControlMessage& word, const Note* note = nullptr);
   // Queues a message until write() is called.
-  void queue(const Word& word, const Note* note = nullptr);
+  void queue(const ControlMessage& word, const Note* note = nullptr);
   void write();
   // Returns the bytes that the peer's kernel has not acknowledged.
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
@@ -64,18 +64,18 @@ class NoteStream {
     std::optional<size_t> got;
     while ((got = receive()).value_or(0) > 0) {
       size_t at = 0;
-      for (Word word; in_.size() - at >= sizeof word;) {
+      for (ControlMessage word; in_.size() - at >= sizeof word;) {
         std::memcpy(&word, in_.data() + at, sizeof word);
-        if (word.kind > Word::kLastKind) return false;
-        const size_t bytes = sizeof word + (word.kind == Word::Kind::note ? sizeof(Note) : 0);
+        if (word.kind > ControlMessage::kLastKind) return false;
+        const size_t bytes = sizeof word + (word.kind == ControlMessage::Kind::note ? sizeof(Note) : 0);
         if (in_.size() - at < bytes) break;
         Note note{};
-        if (word.kind == Word::Kind::note) {
+        if (word.kind == ControlMessage::Kind::note) {
           std::memcpy(&note, in_.data() + at + sizeof word, sizeof note);
           terminate(note);
         }
         at += bytes;
-        awaited |= word.kind != Word::Kind::heartbeat;
+        awaited |= word.kind != ControlMessage::Kind::heartbeat;
         take(word, note);
       }
       in_.erase(in_.begin(), in_.begin() + ptrdiff_t(at));

@@ -34,7 +34,7 @@ void Connections::park_some() {
   size_t parked = 0;
   for (const int rank : reconnect_.parkable(now)) {
     if (!is_idle(rank)) continue;
-    owner_.send(rank, {Word::Kind::park});
+    owner_.send(rank, {ControlMessage::Kind::park});
     notes(rank)->excuse_unanswered();
     park(rank);
     for (const Key key : keys_of(rank)) entries_.at(key).connection->give_up_socket();

@@ -95,7 +95,7 @@ tcp::NoteStream& TcpLink::contact(int rank, Dialer first) {
   notes = tcp::NoteStream(connections_.contact(rank, is_over ? Dialer::peer : first));
   notes.connection().report_to(samples_[rank]);
   for (uint32_t i = 0; is_secure() && i < tcp::Authenticator::kKeyWords; ++i)
-    notes.queue({tcp::Word::Kind::key, 0, authenticator_.key_word(rank, i)});
+    notes.queue({tcp::ControlMessage::Kind::key, 0, authenticator_.key_word(rank, i)});
   if (is_over) connections_.orphan(rank);
   detect(Detector::Contacted{rank});
   return notes;
@@ -111,7 +111,7 @@ void TcpLink::introduce(int rank, ProcessId process) {
 uint32_t TcpLink::new_inbox() {
   const uint32_t inbox = Link::new_inbox();
   const std::lock_guard lock(mutex_);
-  visits_[inbox] = std::make_shared<tcp::Visits>();
+  visits_[inbox] = std::make_shared<tcp::AcceptQueue>();
   return inbox;
 }
 
@@ -132,7 +132,8 @@ double TcpLink::round_trip_to(int rank) {
 void TcpLink::ping() {
   const std::lock_guard lock(mutex_);
   for (const int rank : detector_.neighbours())
-    if (is_reachable(health_of(rank)) && !has_given_up(rank)) notes_.at(rank).send({tcp::Word::Kind::heartbeat, 0, 1});
+    if (is_reachable(health_of(rank)) && !has_given_up(rank))
+      notes_.at(rank).send({tcp::ControlMessage::Kind::heartbeat, 0, 1});
 }
 
 uint64_t TcpLink::carried() {
@@ -142,7 +143,7 @@ uint64_t TcpLink::carried() {
 
 // ---- For the groups
 
-std::shared_ptr<tcp::Visits> TcpLink::visits(uint32_t inbox) {
+std::shared_ptr<tcp::AcceptQueue> TcpLink::visits(uint32_t inbox) {
   const std::lock_guard lock(mutex_);
   return visits_.at(inbox);
 }
@@ -217,15 +218,15 @@ void TcpLink::linger(bool interruptible) {
   flush();
 }
 
-Link::Life TcpLink::look_at(int rank, const Note& question) {
+Link::ProcessLiveness TcpLink::look_at(int rank, const Note& question) {
   const std::lock_guard lock(mutex_);
   contact(rank);
-  if (const double parked = connections_.parked_at(rank); parked && life_of(rank) == Life::alive) {
-    if (Deadline::now() - parked < timers::kLeastParked) return Life::alive;
+  if (const double parked = connections_.parked_at(rank); parked && life_of(rank) == ProcessLiveness::alive) {
+    if (Deadline::now() - parked < timers::kLeastParked) return ProcessLiveness::alive;
     connections_.unpark(rank);
   }
   detect(Detector::Awaited{rank});
-  if (life_of(rank) == Life::alive && take_turn_to_ask(rank)) send(rank, question);
+  if (life_of(rank) == ProcessLiveness::alive && take_turn_to_ask(rank)) send(rank, question);
   return life_of(rank);
 }
 

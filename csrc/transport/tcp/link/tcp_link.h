@@ -45,7 +45,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void introduce(int rank, ProcessId process) override;
   void tell(int rank, const Note& note) override;
   void flush() override;
-  Life look_at(int rank, const Note& question) override;
+  ProcessLiveness look_at(int rank, const Note& question) override;
   std::string trouble(int rank) override;
   void heard(int) override {}
   void poll() override {}
@@ -66,7 +66,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   uint64_t carried();
 
   // Returns the queue of connections accepted for an inbox, which exists until drop().
-  std::shared_ptr<tcp::Visits> visits(uint32_t inbox);
+  std::shared_ptr<tcp::AcceptQueue> visits(uint32_t inbox);
   void drop(uint32_t inbox);
   tcp::SharedConnection open(int rank, const tcp::Description& description);
   // Returns how many routes data may take to the rank in parallel.
@@ -90,7 +90,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   // Names of epoll events, beside those of the acceptor and the connections. Their lower half is an index.
   static constexpr uint64_t kWake = 2ull << 32, kDatagrams = 3ull << 32;
 
-  void send(int rank, const tcp::Word& word) override;
+  void send(int rank, const tcp::ControlMessage& word) override;
   void welcome(int rank, const tcp::Description& description, tcp::SharedConnection connection) override;
   void attend(int rank) override;
   void note(const Detector::SocketChanged& event) override;
@@ -106,7 +106,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   // tcp_link_thread.cc
   void run();
   void handle(const epoll_event& event);
-  void on_received(int rank, const tcp::Word& word, const Note& note);
+  void on_received(int rank, const tcp::ControlMessage& word, const Note& note);
   void send(int rank, Note note);
   void relay_failure(const Note& heard);
   void watch(int fd, uint64_t name);
@@ -118,14 +118,14 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   void take_samples(double now);
   bool is_transferring() const override;
   void send_heartbeat(const Detector::Action& action);
-  void send_by_relay(int rank, tcp::Word::Kind kind);
-  void hear_relayed(const tcp::Word& word);
+  void send_by_relay(int rank, tcp::ControlMessage::Kind kind);
+  void hear_relayed(const tcp::ControlMessage& word);
   void carry_out(const Detector::Action& action) override;
   void monitor(const Detector::Monitored& event, Dialer first);
-  void pass_on(const tcp::Word& word);
+  void pass_on(const tcp::ControlMessage& word);
   void say_goodbye(int rank);
 
-  const Birth birth_;
+  const ForkDetector birth_;
   tcp::Epoll epoll_;
   // Link::mutex_ also guards what follows.
   tcp::Authenticator authenticator_;
@@ -137,7 +137,7 @@ class TcpLink final : public Link, private tcp::Acceptor::Owner {
   tcp::Datagrams datagrams_;
   tcp::Roster roster_{*this};
   tcp::RankCertificates certificates_{*this};
-  std::map<uint32_t, std::shared_ptr<tcp::Visits>> visits_;
+  std::map<uint32_t, std::shared_ptr<tcp::AcceptQueue>> visits_;
   std::condition_variable changed_;  // A rank has joined, or has sent a word.
   double starving_since_ = 0, next_samples_ = 0;
   double moving_since_ = 0, moved_ = 0;  // Data have moved without a pause between these times.

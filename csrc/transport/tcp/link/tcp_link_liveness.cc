@@ -70,7 +70,7 @@ void TcpLink::carry_out(const Detector::Action& action) {
     case Kind::monitor: return monitor(peer);
     case Kind::report_ends:
       for (const int ended : action.ended)
-        notes_.at(peer).queue({tcp::Word::Kind::ended, uint32_t(peer), uint64_t(ended)});
+        notes_.at(peer).queue({tcp::ControlMessage::Kind::ended, uint32_t(peer), uint64_t(ended)});
       return notes_.at(peer).write();
     case Kind::changed:
       if (const liveness::Health health = health_of(peer); health.is_final()) {
@@ -86,7 +86,7 @@ void TcpLink::carry_out(const Detector::Action& action) {
 
 void TcpLink::send_heartbeat(const Detector::Action& action) {
   if (action.via == Detector::Via::relay) {
-    using Kind = tcp::Word::Kind;
+    using Kind = tcp::ControlMessage::Kind;
     return send_by_relay(action.rank, connections_.is_handshake_slow(action.rank) ? Kind::handshake_ping : Kind::ping);
   }
   tcp::Hello heartbeat;
@@ -95,7 +95,7 @@ void TcpLink::send_heartbeat(const Detector::Action& action) {
   heartbeat.detail = uint32_t(std::min(std::ceil(1e3 * action.waited), 4e9));
   if (action.via == Detector::Via::tcp) {
     tcp::NoteStream& notes = notes_.at(action.rank);
-    notes.send({tcp::Word::Kind::heartbeat, heartbeat.detail, heartbeat.asks});
+    notes.send({tcp::ControlMessage::Kind::heartbeat, heartbeat.detail, heartbeat.asks});
     if (heartbeat.asks && action.waited == 0) notes.mark();
   } else if (const tcp::Routes& routes = connections_.routes(action.rank);
              routes.has_place() && routes.place().prefix.empty()) {
@@ -105,15 +105,15 @@ void TcpLink::send_heartbeat(const Detector::Action& action) {
 }
 
 // The first hop may lead away from the peer, since the neighbours on the way to it may be the ranks that were lost.
-void TcpLink::send_by_relay(int peer, tcp::Word::Kind kind) {
+void TcpLink::send_by_relay(int peer, tcp::ControlMessage::Kind kind) {
   if (const int first = detector_.nearest_neighbour(peer); first >= 0 && is_secure())
-    send(first, tcp::Word{kind, uint32_t(peer), uint64_t(rank())});
+    send(first, tcp::ControlMessage{kind, uint32_t(peer), uint64_t(rank())});
 }
 
 // A handshake waits for the processor on a busy host, while the link's thread still answers. A reply says nothing of
 // the direct way, so there is none unless a dial from one of the two ends has got through.
-void TcpLink::hear_relayed(const tcp::Word& word) {
-  using Kind = tcp::Word::Kind;
+void TcpLink::hear_relayed(const tcp::ControlMessage& word) {
+  using Kind = tcp::ControlMessage::Kind;
   const int to = int(word.number), origin = int(word.value);
   if (to != rank()) {
     if (const int next = detector_.next_hop(to); next >= 0) send(next, word);
@@ -134,12 +134,12 @@ void TcpLink::monitor(const Detector::Monitored& event, Dialer first) {
 
 // If the rank has ended, its neighbours know.
 void TcpLink::invite(int peer) {
-  if (!has_given_up(peer)) pass_on({tcp::Word::Kind::invite, uint32_t(peer), uint64_t(rank())});
+  if (!has_given_up(peer)) pass_on({tcp::ControlMessage::Kind::invite, uint32_t(peer), uint64_t(rank())});
 }
 
-void TcpLink::pass_on(const tcp::Word& word) {
+void TcpLink::pass_on(const tcp::ControlMessage& word) {
   const int to = int(word.number), subject = int(word.value);
-  const bool invites = word.kind == tcp::Word::Kind::invite;
+  const bool invites = word.kind == tcp::ControlMessage::Kind::invite;
   if (subject == to) return;
   if (to == rank() && !invites) return detect(Detector::EndReported{subject});
   if (to == rank()) {
@@ -147,12 +147,12 @@ void TcpLink::pass_on(const tcp::Word& word) {
     return connections_.unpark(subject);
   }
   if (invites && detector_.has_proof_of_end(to) && !has_given_up(subject))
-    return pass_on({tcp::Word::Kind::ended, uint32_t(subject), uint64_t(to)});
+    return pass_on({tcp::ControlMessage::Kind::ended, uint32_t(subject), uint64_t(to)});
   if (const int next = detector_.next_hop(to); next >= 0) send(next, word);
 }
 
 void TcpLink::say_goodbye(int peer) {
-  send(peer, tcp::Word{tcp::Word::Kind::goodbye, 0, has_given_up(peer)});
+  send(peer, tcp::ControlMessage{tcp::ControlMessage::Kind::goodbye, 0, has_given_up(peer)});
 }
 
 }  // namespace pycoll

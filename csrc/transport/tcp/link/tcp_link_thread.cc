@@ -74,14 +74,15 @@ void TcpLink::notify_groups() {
 
 void TcpLink::attend(int rank) {
   tcp::NoteStream& notes = notes_.at(rank);
-  const bool readable = notes.read([&](const tcp::Word& word, const Note& note) { on_received(rank, word, note); });
+  const bool readable =
+      notes.read([&](const tcp::ControlMessage& word, const Note& note) { on_received(rank, word, note); });
   notes.write();
   changed_.notify_all();
   if (!readable) detect(Detector::Removed{rank, liveness::PeerState::detached});
 }
 
-void TcpLink::on_received(int rank, const tcp::Word& word, const Note& note) {
-  using Kind = tcp::Word::Kind;
+void TcpLink::on_received(int rank, const tcp::ControlMessage& word, const Note& note) {
+  using Kind = tcp::ControlMessage::Kind;
   switch (word.kind) {
     case Kind::heartbeat: return hear_heartbeat(rank, Detector::Via::tcp, word.value, word.number);
     case Kind::goodbye: return detect(Detector::Goodbye{rank, word.value != 0});
@@ -117,7 +118,7 @@ void TcpLink::relay_failure(const Note& heard) {
   }
 }
 
-void TcpLink::send(int rank, const tcp::Word& word) {
+void TcpLink::send(int rank, const tcp::ControlMessage& word) {
   if (!health_of(rank).is_final()) contact(rank).send(word);
 }
 
@@ -126,7 +127,7 @@ void TcpLink::send(int peer, Note note) {
   tcp::NoteStream& notes = contact(peer);
   if (note.kind == Note::Kind::question && notes.backlog() > kMostQuestions) return;
   amend(note, peer);
-  notes.send({tcp::Word::Kind::note}, &note);
+  notes.send({tcp::ControlMessage::Kind::note}, &note);
 }
 
 }  // namespace pycoll

@@ -20,60 +20,60 @@ size_t most_visitors() {
 }
 
 // Reads more of the hello. Returns false while the rest may still come.
-bool read_hello(Visitor& visitor) {
+bool read_hello(PendingSocket& visitor) {
   const iovec to[] = {{reinterpret_cast<std::byte*>(&visitor.hello) + visitor.got, sizeof visitor.hello - visitor.got}};
   try {
     if (visitor.is_securing() || !visitor.socket.shake_hands()) return false;
     const std::optional<size_t> got = visitor.socket.read(to);
     visitor.got += got.value_or(0);
     return got == 0u || visitor.has_greeted();
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
     return true;
   }
 }
 
 }  // namespace
 
-Visitors::Visitors() : most_(most_visitors()) {}
+PendingSockets::PendingSockets() : most_(most_visitors()) {}
 
-Visitors::~Visitors() {
+PendingSockets::~PendingSockets() {
   visitors_of_process -= all_.size();
 }
 
-void Visitors::add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name) {
+void PendingSockets::add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name) {
   std::string address;
   try {
     if (handshakes) address = socket.peer_address().host();
-  } catch (const Socket::Broken&) {
+  } catch (const Socket::SocketError&) {
   }
   const auto handshake = handshakes ? handshakes->start(socket, Tls::Side::callee, name) : nullptr;
   all_.push_back({std::move(socket), address, handshake, Deadline::after(seconds)});
   ++visitors_of_process;
 }
 
-std::vector<int> Visitors::sockets() const {
+std::vector<int> PendingSockets::sockets() const {
   std::vector<int> numbers;
-  for (const Visitor& visitor : all_) numbers.push_back(visitor.socket.fd());
+  for (const PendingSocket& visitor : all_) numbers.push_back(visitor.socket.fd());
   return numbers;
 }
 
-std::optional<Visitor> Visitors::read(int fd) {
-  const auto found = std::ranges::find(all_, fd, [](const Visitor& visitor) { return visitor.socket.fd(); });
+std::optional<PendingSocket> PendingSockets::read(int fd) {
+  const auto found = std::ranges::find(all_, fd, [](const PendingSocket& visitor) { return visitor.socket.fd(); });
   if (found == all_.end() || !read_hello(*found)) return {};
   return take(found);
 }
 
-bool Visitors::oldest_must_leave() const {
+bool PendingSockets::oldest_must_leave() const {
   return !empty() && (all_.front().until.passed() || (all_.size() > kLeastVisitors && visitors_of_process > most_));
 }
 
-Visitor Visitors::take_oldest() {
+PendingSocket PendingSockets::take_oldest() {
   read_hello(all_.front());
   return take(all_.begin());
 }
 
-Visitor Visitors::take(std::list<Visitor>::iterator visitor) {
-  Visitor leaving = std::move(*visitor);
+PendingSocket PendingSockets::take(std::list<PendingSocket>::iterator visitor) {
+  PendingSocket leaving = std::move(*visitor);
   all_.erase(visitor);
   --visitors_of_process;
   return leaving;

@@ -11,7 +11,7 @@
 
 namespace pycoll::tcp {
 
-struct Visitor {
+struct PendingSocket {
   static constexpr int kGreeting = 5;  // seconds
 
   Socket socket;
@@ -24,28 +24,28 @@ struct Visitor {
   bool has_greeted() const { return got == sizeof hello; }
 };
 
-class Visitors {
+class PendingSockets {
  public:
-  Visitors();
-  ~Visitors();
-  Visitors(const Visitors&) = delete;
-  Visitors& operator=(const Visitors&) = delete;
+  PendingSockets();
+  ~PendingSockets();
+  PendingSockets(const PendingSockets&) = delete;
+  PendingSockets& operator=(const PendingSockets&) = delete;
 
   void add(Socket socket, double seconds, Handshakes* handshakes, uint64_t name);
   bool empty() const { return all_.empty(); }
   std::vector<int> sockets() const;
   // Reads from the pending socket `fd`, and returns its visitor once the hello is complete or the socket has ended.
-  std::optional<Visitor> read(int fd);
+  std::optional<PendingSocket> read(int fd);
   // Whether the oldest visitor must be removed, because it has timed out or too many wait.
   bool oldest_must_leave() const;
   // Removes the oldest visitor, after a last read that may complete its hello.
-  Visitor take_oldest();
+  PendingSocket take_oldest();
 
  private:
-  Visitor take(std::list<Visitor>::iterator visitor);
+  PendingSocket take(std::list<PendingSocket>::iterator visitor);
 
-  const size_t most_;       // the limit for all links of the process together
-  std::list<Visitor> all_;  // the oldest first
+  const size_t most_;             // the limit for all links of the process together
+  std::list<PendingSocket> all_;  // the oldest first
 };
 
 }  // namespace pycoll::tcp

@@ -17,9 +17,9 @@ namespace pycoll::tcp {
 
 class Connection;
 
-class Visits : public Signal {
+class AcceptQueue : public Signal {
  public:
-  struct Visit {
+  struct AcceptedConnection {
     int from;  // rank of the link
     Description description;
     std::shared_ptr<Connection> connection;
@@ -27,7 +27,7 @@ class Visits : public Signal {
 
   // Returns the transport's epoll. It is created with the group, while ranks can still exchange set-up errors.
   Epoll& epoll() { return epoll_; }
-  void add(Visit visit) {
+  void add(AcceptedConnection visit) {
     put(waiting_, std::move(visit));
     if (abandoned_) abandon();
   }
@@ -35,15 +35,16 @@ class Visits : public Signal {
   void abandon() {
     abandoned_ = true;
     const std::lock_guard lock(mutex_);
-    std::erase_if(waiting_, [](const Visit& visit) { return visit.description.traffic != Traffic::membership; });
+    std::erase_if(waiting_,
+                  [](const AcceptedConnection& visit) { return visit.description.traffic != Traffic::membership; });
   }
-  std::vector<Visit> take() { return take(waiting_); }
+  std::vector<AcceptedConnection> take() { return take(waiting_); }
   // Wakes the transport for a connection that has work which its socket will not signal.
   void wake(uint64_t name) { put(woken_, name); }
   std::vector<uint64_t> take_woken() { return take(woken_); }
 
   // A callback that the link's thread runs when a connection's data have arrived. It is set before any is watched.
-  std::function<void(uint64_t name, Moved moved)> on_progress;
+  std::function<void(uint64_t name, LastTransferTimes moved)> on_progress;
 
  private:
   template <class T>
@@ -63,7 +64,7 @@ class Visits : public Signal {
   Epoll epoll_;
   std::atomic<bool> abandoned_{false};
   std::mutex mutex_;
-  std::vector<Visit> waiting_;
+  std::vector<AcceptedConnection> waiting_;
   std::vector<uint64_t> woken_;
 };
 

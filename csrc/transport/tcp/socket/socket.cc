@@ -53,13 +53,13 @@ tcp_info info(int fd) {  // Fields that the kernel lacks stay zero.
   return info;
 }
 
-Socket::Broken broken() {
+Socket::SocketError broken() {
   return {errno};
 }
 
 }  // namespace
 
-const char* Socket::Broken::what() const {
+const char* Socket::SocketError::what() const {
   return std::strerror(error);
 }
 
@@ -166,7 +166,7 @@ bool Socket::is_local() const {
   try {
     const Address peer = peer_address();
     return peer.family() == AF_UNIX || own_address().host() == peer.host();
-  } catch (const Broken&) {
+  } catch (const SocketError&) {
     return false;
   }
 }

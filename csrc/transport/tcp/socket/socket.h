@@ -117,12 +117,12 @@ class Socket {
   Address peer_address() const;
 
   // Writes or reads without blocking, and returns the count: nullopt if it would block, 0 from read() at the end of the
-  // stream. Raises Broken. What write() has not taken must begin its next call.
+  // stream. Raises SocketError. What write() has not taken must begin its next call.
   std::optional<size_t> write(std::span<const iovec> from);
   std::optional<size_t> read(std::span<const iovec> to);
 
   // An error of the connection; what() is the system's word for it.
-  struct Broken {
+  struct SocketError {
     int error;
     const char* what() const;
   };

@@ -266,7 +266,7 @@ void Tls::fail() {
 }
 
 void Tls::raise_error() const {
-  if (error_) throw Socket::Broken{error_};
+  if (error_) throw Socket::SocketError{error_};
 }
 
 }  // namespace pycoll::tcp

@@ -31,7 +31,7 @@ class Tls {
   Tls(const Tls&) = delete;
   Tls& operator=(const Tls&) = delete;
 
-  // These three raise Socket::Broken, with EPROTO where failure() says more.
+  // These three raise Socket::SocketError, with EPROTO where failure() says more.
 
   // Advances the handshake, and returns true once it has ended. A caller learns only by read() that its certificate was
   // refused.
