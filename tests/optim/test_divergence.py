@@ -61,20 +61,29 @@ def test_every_bit_changes_the_checksum(dtype):
         assert int(_checksum(changed.T)) not in sums
 
 
+def shared_copy_of_second_weight(model, optimizer):
+    """Returns the global parameters of an optimizer with local steps, or else the weight itself."""
+    if not hasattr(optimizer, "_fragments"):
+        return model[1].weight
+    return optimizer._fragments[0].shared.data[sum(each.numel() for each in model[0].parameters()) :]
+
+
 @pytest.mark.slow
-def test_rounding_is_repaired_and_a_larger_difference_is_named():
+@pytest.mark.parametrize(
+    "wrap", [DistributedOptimizer, ERROR_RESET, SparseLoCo, partial(DiLoCo, sync_every=20, delay=3)]
+)
+def test_rounding_is_repaired_and_a_larger_difference_is_named(wrap):
     def body(comm):
-        for wrap in DistributedOptimizer, ERROR_RESET, SparseLoCo, partial(DiLoCo, sync_every=20, delay=3):
-            model, optimizer = make(comm, wrap)
-            train(comm, model, optimizer, 37)
-            shared = optimizer._fragments[0].shared.data[72:] if hasattr(optimizer, "_fragments") else model[1].weight
-            shared.data.view(-1).view(torch.int32)[5] ^= (comm.rank == 1) << 4
-            train(comm, model, optimizer, 70)
-            assert len(set(comm.allgather_object(shared.data.numpy().tobytes()))) == 1
-            shared.data.view(-1)[5] += 0.01 * (comm.rank == 1)
-            with pytest.raises(pycoll.MismatchError, match=r"'1\.weight' on rank 1 differs from that on the other 2"):
-                train(comm, model, optimizer, 110)
-            optimizer.close()
+        model, optimizer = make(comm, wrap)
+        train(comm, model, optimizer, 37)
+        shared = shared_copy_of_second_weight(model, optimizer)
+        shared.data.view(-1).view(torch.int32)[5] ^= (comm.rank == 1) << 4
+        train(comm, model, optimizer, 70)
+        assert len(set(comm.allgather_object(shared.data.numpy().tobytes()))) == 1
+        shared.data.view(-1)[5] += 0.01 * (comm.rank == 1)
+        with pytest.raises(pycoll.MismatchError, match=r"'1\.weight' on rank 1 differs from that on the other 2"):
+            train(comm, model, optimizer, 110)
+        optimizer.close()
 
     run_group(3, body)
 

@@ -82,22 +82,22 @@ def test_the_link_carries_one_payload_for_each_host(on_hosts, nodes):
 
 
 @pytest.mark.parametrize(("nodes", "sites"), [("0011", None), ("01001", None), ("00112", "aaaab")])
+@pytest.mark.parametrize(("codec", "rows"), [(None, 8), (None, 256), ("int4", 8), ("int4", 1024), ("topk:0.02", 256)])
 @pytest.mark.extended
-def test_nothing_is_lost_and_neighbours_have_equal_shares_of_the_error(on_hosts, nodes, sites):
+def test_nothing_is_lost_and_neighbours_have_equal_shares_of_the_error(on_hosts, nodes, sites, codec, rows):
     def body(comm):
-        for codec, rows in ((None, 8), (None, 256), ("int4", 8), ("int4", 1024), ("topk:0.02", 256)):
-            weights, optimizer = make(comm, rows, codec=codec)
-            for step in range(6):
-                walk(comm.rank, weights, optimizer, [step])
-                assert all(torch.equal(weights, each) for each in comm.allgather_object(weights.detach()))
-            weights.grad = None
-            optimizer.step()  # It merges the third quarter of the rows, and adds nothing.
-            residuals = torch.stack(comm.allgather_object(optimizer.residuals()[0]))
-            total = sum(gradient(rank, step, weights.shape) for rank in range(comm.size) for step in range(6))
-            torch.testing.assert_close(weights.detach() + residuals.mean(0), -RATE * total / comm.size)
-            merged = residuals[:, rows // 2 : 3 * rows // 4]
-            assert merged[comm.rank].any() and torch.equal(merged[comm.rank], merged[nodes.index(nodes[comm.rank])])
-            optimizer.close()
+        weights, optimizer = make(comm, rows, codec=codec)
+        for step in range(6):
+            walk(comm.rank, weights, optimizer, [step])
+            assert all(torch.equal(weights, each) for each in comm.allgather_object(weights.detach()))
+        weights.grad = None
+        optimizer.step()  # It merges the third quarter of the rows, and adds nothing.
+        residuals = torch.stack(comm.allgather_object(optimizer.residuals()[0]))
+        total = sum(gradient(rank, step, weights.shape) for rank in range(comm.size) for step in range(6))
+        torch.testing.assert_close(weights.detach() + residuals.mean(0), -RATE * total / comm.size)
+        merged = residuals[:, rows // 2 : 3 * rows // 4]
+        assert merged[comm.rank].any() and torch.equal(merged[comm.rank], merged[nodes.index(nodes[comm.rank])])
+        optimizer.close()
 
     on_hosts(nodes, body, sites=sites)
 

@@ -119,7 +119,7 @@ def network() -> list[Check]:
             checks.append(ok(f"network {name}", f"up{rate}"))
         else:
             checks.append(warn(f"network {name}", state or "state unknown", as_root(f"ip link set {name} up")))
-    return checks or [ok("network", "loopback only: all ranks must run on this machine")]
+    return checks or [ok("network", "no physical interface")]
 
 
 def send_queue() -> list[Check]:
