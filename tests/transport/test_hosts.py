@@ -16,7 +16,8 @@ from support.waiting import until
 from pycoll.runtime.environment.tuning import load_rules, rules_over
 
 ROOT = Path(__file__).parents[2]
-WORKER = str(ROOT / "tests" / "workers" / "hosts.py")
+HERE = Path(__file__).parent
+WORKER = str(HERE / "hosts_sum.py")
 DEADLINE = 90.0
 
 pytestmark = [
@@ -56,7 +57,7 @@ def test_a_rank_that_is_lost_over_tcp(end, words):
     silent = words == "has not answered"
     options = {"grace": "1" if end == "stops" else "30", "heartbeat": 1 if silent else 3600}
     with Hosts(4, "1gbit") as hosts:
-        worker = WORKER.replace("hosts.py", "hosts_lost_tcp.py")
+        worker = str(HERE / "hosts_lost_tcp.py")
         result = hosts.run(by_ssh(hosts, 1, worker, end, **options), DEADLINE)
     assert result.returncode is not None, result
     raised = re.findall(r"rank \d raised (\w+) after (-?[\d.]+) s: (.*)", result.stdout)
@@ -72,7 +73,7 @@ def test_a_sender_over_mpi_raises_if_its_receiver_dies_in_a_long_transfer():
     """With its default flags, Open MPI 5.0 deadlocks within the sender's call."""
     with Hosts(2, "1gbit") as hosts:
         run = [sys.executable, "-m", "pycoll.cli", "run", "--launcher", "mpi", "--hosts", ",".join(hosts.names)]
-        run += ["--env", "OMPI_MCA_btl_tcp_if_include=eth0", WORKER.replace("hosts.py", "receiver_dies.py")]
+        run += ["--env", "OMPI_MCA_btl_tcp_if_include=eth0", str(HERE / "receiver_dies.py")]
         result = hosts.run(hosts.on(0, ["env", f"PRTE_MCA_plm_ssh_agent={LAUNCHER}", *run]), DEADLINE)
     assert re.search(r"raised: broadcast .* rank 1 on host", result.stdout), result
 
@@ -90,7 +91,7 @@ def test_a_sender_over_mpi_raises_if_its_receiver_dies_in_a_long_transfer():
 )
 def test_one_side_of_a_partition_goes_on(how, fates, tmp_path):
     with Hosts(3) as hosts:
-        program = [WORKER.replace("hosts.py", "hosts_apart.py"), str(tmp_path), *how]
+        program = [str(HERE / "hosts_apart.py"), str(tmp_path), *how]
         result = hosts.run(by_ssh(hosts, 1, *program, heartbeat=1), DEADLINE)
     assert sorted(re.findall(r"^\[\d\] (\d .*)", result.stdout, re.MULTILINE)) == fates, result
 
@@ -223,7 +224,7 @@ def test_tuned_over_tcp(tmp_path):
 def test_torchrun_over_two_hosts():
     """Each host's agent starts its ranks; torch's groups and pycoll.init() run over TCP."""
     pytest.importorskip("torch")
-    worker = WORKER.replace("hosts.py", "hosts_torch.py")
+    worker = str(HERE / "hosts_torch.py")
     with Hosts(2) as hosts:
         run = [sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--nproc-per-node=1"]
         run += ["--rdzv-backend=c10d", f"--rdzv-endpoint={hosts.names[0]}:29400", "--rdzv-id=7", worker]
@@ -254,7 +255,7 @@ def test_a_rank_that_is_lost(end, words, tmp_path):
     if end == "dies" and mpi_kind() != "openmpi":
         pytest.skip("MPICH ends the job")
     with Hosts(3, "1gbit") as hosts, ThreadPoolExecutor(1) as thread:
-        command = [sys.executable, WORKER.replace("hosts.py", "hosts_lost.py"), end, str(tmp_path)]
+        command = [sys.executable, str(HERE / "hosts_lost.py"), end, str(tmp_path)]
         silence = {"PYCOLL_HEARTBEAT": "4" if end == "is cut off" else "3600"}
         job = thread.submit(hosts.run, hosts.ranks(Path(sys.prefix), 1, command, survive=True), DEADLINE, silence)
         if end == "is cut off":

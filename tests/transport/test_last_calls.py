@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.usefixtures("uncompressed"),
 ]
 BENCH = Path(__file__).parents[2] / "bench" / "run.py"
-LAST_SEND = Path(__file__).parents[1] / "workers" / "last_send.py"
+LAST_SEND = Path(__file__).with_name("last_send.py")
 
 
 def barrier(comm):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from support.launch import OVER, available, mpi_kind, run_ranks
 
-WORKER = Path(__file__).parents[1] / "workers" / "late_messages.py"
+WORKER = Path(__file__).with_name("late_messages.py")
 STOPS = WORKER.with_name("mpi_stops.py")
 # Over sockets Open MPI needs both ranks for a transfer, as between hosts. In shared memory the receiver reads alone.
 SOCKETS = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}

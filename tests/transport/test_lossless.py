@@ -19,7 +19,7 @@ from pycoll import federated
 from pycoll.cli.top import terminal, view
 from pycoll.runtime.environment.settings import Settings
 
-WORKER = Path(__file__).parents[1] / "workers" / "lossless_calls.py"
+WORKER = Path(__file__).with_name("lossless_calls.py")
 SECURE = {"SECURE": 1, "SECRET": SECRET}
 PLAIN = {"SECURE": 0}
 needs_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")

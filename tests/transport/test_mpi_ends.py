@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from support.launch import available, run_ranks
 
-WORKER = Path(__file__).parents[1] / "workers" / "mpi_ends.py"
+WORKER = Path(__file__).with_name("mpi_ends.py")
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun here")]
 
 

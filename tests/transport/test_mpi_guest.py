@@ -6,7 +6,7 @@ import pytest
 from support import mpi_levels
 from support.launch import OVER, available, mpi_kind, run_ranks
 
-WORKER = Path(__file__).parents[1] / "workers" / "mpi_guest.py"
+WORKER = Path(__file__).with_name("mpi_guest.py")
 pytestmark = [
     pytest.mark.mpi,
     pytest.mark.skipif(not available("mpi"), reason="no mpirun here"),

@@ -6,7 +6,7 @@ import pytest
 from support.launch import available, run_ranks
 from support.starts import Start, over_ranks
 
-WORKER = Path(__file__).parents[1] / "workers" / "mpi_pieces.py"
+WORKER = Path(__file__).with_name("mpi_pieces.py")
 SOCKETS = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
 ZERO_COPY = Start("mpi", 3, "mpi_offload.large", PYCOLL_MPI_ZERO_COPY="1")
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not available("mpi"), reason="no mpirun here")]
