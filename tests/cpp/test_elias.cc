@@ -1,5 +1,5 @@
-// The codec Elias: its records as docs/internals/wire.md describes them, on every instruction set, what decoders refuse, and its
-// allreduce.
+// The codec Elias: its records as docs/internals/wire.md describes them, on every instruction set, what decoders
+// refuse, and its allreduce.
 #include <bit>
 #include <random>
 

@@ -188,7 +188,8 @@ double bound_of(Kind kind, const Groups& groups, int root) {
 }
 
 // If an array enters each site only once, the site's hosts must pass it among themselves, and also send their share.
-// Of three sites, each also forwards another's. That is no lower bound, but a limit that docs/reference/algorithms.md states.
+// Of three sites, each also forwards another's. That is no lower bound, but a limit that docs/reference/algorithms.md
+// states.
 double host_bound_of(Kind kind, const Cluster& cluster, int root) {
   double most = bound_of(kind, cluster.hosts, root);
   if (count_of(cluster.sites) == 1 || (kind != Kind::allgather && kind != Kind::reduce_scatter)) return most;

@@ -40,7 +40,8 @@ def sharded(model):
 def hooked(model):
     torch.distributed.init_process_group("pycoll")
     model = torch.nn.parallel.DistributedDataParallel(model)
-    model.register_comm_hook(pycoll.torch.state(codec="auto"), pycoll.torch.compress_hook)
+    model.hook_state = pycoll.torch.state(codec="auto")
+    model.register_comm_hook(model.hook_state, pycoll.torch.compress_hook)
     return model, sgd(model)
 
 
@@ -234,10 +235,11 @@ def test_it_goes_below_two_bits_where_factors_suit_the_model(front_end, make, co
             loss_of(model, rank, step).backward()
             optimizer.step()
             net.state_dict()
-            comm.barrier()
-            counts.append(sent_by_host())
-        sent = min(after - before for before, after in pairwise(counts))  # Probes and retransmissions add to it.
-        assert 8 * sent < bits * sum(each.numel() for each in net.parameters()) and not net[0].weight[zeros].any()
+            # The interface's counter would include heartbeats and retransmissions, which grow with the machine's load.
+            counts.append(getattr(model, "hook_state", optimizer).stats()["wire_bytes"])
+        sent = min(after - before for before, after in pairwise(counts))  # Probes add to some steps.
+        assert 1 / 16 <= 8 * sent / sum(each.numel() for each in net.parameters()) < bits
+        assert not net[0].weight[zeros].any()
         assert len(set(comm.allgather_object(net[0].weight.detach().numpy().tobytes()))) == 1
         assert rank or f'codec="{codec}' in [line for line in caplog.messages if "trains with" in line][-1]
 
