@@ -24,7 +24,7 @@ BENCH_APPS ?=
 bench-apps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## whole workloads compared with Gloo and two bounds; 22 minutes; out/apps.json and .png
 	.venv/bin/python bench/run.py apps --plot out/apps.png $(BENCH_APPS)
 
-bench-sweep: $(addprefix $(OPENMPI)/,build demo) .venv-keras/.stamps/setup ## every feature through each interface, compared with its closest peer or a bound; root, 10 minutes
+bench-sweep: $(addprefix $(OPENMPI)/,build demo) .venv-keras/.stamps/setup ## every feature through each interface, compared with its closest peer or a bound; root, 15 minutes
 	.venv/bin/python bench/run.py sweep --json out/sweep.json
 
 bench-peers: $(OPENMPI)/build $(OPENMPI)/demo ## repeated calls compared with tuned peers, 2 and 4 ranks: the table, out/peers/*.json, plots
