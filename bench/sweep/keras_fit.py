@@ -5,6 +5,7 @@ from typing import Any
 
 import keras
 import numpy as np
+import tensorflow as tf
 
 import pycoll
 from pycoll import Communicator
@@ -15,6 +16,10 @@ STEPS, BATCH = 40, 24
 
 def fitted(comm: Communicator, width: int) -> Iterator[tuple[Act, Act]]:
     x = np.random.default_rng(comm.rank).standard_normal((STEPS * BATCH, width), np.float32)
+    # With tf.data's autotuning, fit() takes 10 ms times a power of two, which hides the time of its steps.
+    options = tf.data.Options()
+    options.autotune.enabled = False
+    batches = tf.data.Dataset.from_tensor_slices((x, np.sin(x))).batch(BATCH).with_options(options)
 
     def compiled(optimizer: Any) -> Any:
         keras.utils.set_random_seed(0)
@@ -23,7 +28,7 @@ def fitted(comm: Communicator, width: int) -> Iterator[tuple[Act, Act]]:
         return model
 
     def act(model: Any) -> Act:
-        return lambda: model.fit(x, np.sin(x), BATCH, shuffle=False, verbose=0)
+        return lambda: model.fit(batches, shuffle=False, verbose=0)
 
     own = compiled(pycoll.DistributedOptimizer(keras.optimizers.Adam()))
     first = own.get_weights()[0]
