@@ -48,7 +48,7 @@ def test_no_block_is_overlooked():
     for block in BLOCKS:
         assert re.fullmatch(r"python|sh|text|cpp|json|yaml", block.language), block
         remarks = r"|(not run|run with|run in parts): .+|from \S+"
-        remarks += r"|run (by the newcomer|in a kernel|on a device|on hosts)"
+        remarks += r"|run (by the newcomer|by tests/\S+|in a kernel|on a device|on hosts)"
         assert re.fullmatch(remarks, block.remark), block
 
 

@@ -16,6 +16,7 @@ from support.launch import check_command
 from pycoll.runtime.control.sockets import free_port
 
 RANKS = Path(__file__).with_name("ranks.py")
+WITH_SUPPORT = os.pathsep.join(filter(None, [str(RANKS.parents[1]), os.environ.get("PYTHONPATH")]))
 BACKENDS = ("tensorflow", "jax", "torch")
 ALL = re.findall(r"^def (\w+)\(\):", RANKS.read_text(), re.MULTILINE)
 # A framework compiles each model anew, so CI runs all cases only on torch, which compiles none.
@@ -108,6 +109,11 @@ def test_the_example_learns(backend):
     assert float(re.search(rf"{backend}, 2 ranks: test accuracy (\S+)%", output)[1]) > 90
 
 
+@pytest.mark.parametrize("backend", BACKENDS[2:] if IS_QUICK else BACKENDS)
+def test_the_guides_lines_train_one_model(backend):
+    run(backend, 2, RANKS.with_name("guide.py"), PYTHONPATH=WITH_SUPPORT)
+
+
 @pytest.mark.parametrize(("backend", "ranks"), [("torch", 3)] if IS_QUICK else itertools.product(BACKENDS, (2, 3)))
 def test_drawn_programs_equal_one_process(backend, ranks, tmp_path):
     count = 6 if IS_QUICK else 50
@@ -121,8 +127,7 @@ FEDERATIONS = [*itertools.product(BACKENDS, ("federation.py", "federation_metric
 
 @pytest.mark.parametrize(("backend", "program"), [FEDERATIONS[i] for i in (1, 2, 4)] if IS_QUICK else FEDERATIONS)
 def test_a_federation_saves_what_it_reports(backend, program, tmp_path):
-    tests = os.pathsep.join(filter(None, [str(RANKS.parents[1]), os.environ.get("PYTHONPATH")]))
-    assert "federated" in run(backend, 3, RANKS.with_name(program), tmp_path, PYTHONPATH=tests)
+    assert "federated" in run(backend, 3, RANKS.with_name(program), tmp_path, PYTHONPATH=WITH_SUPPORT)
 
 
 @pytest.mark.skipif(IS_QUICK, reason="five processes compile the model")

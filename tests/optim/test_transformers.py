@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from released import folders_with, workloads
 from support.launch import run_group, run_ranks
+from support.snippets import code_run_by
 
 torch = pytest.importorskip("torch")
 import torch.distributed as dist  # noqa: E402
@@ -103,6 +104,19 @@ def test_without_a_codec_it_trains_as_ddp_does(runs, tmp_path):
             torch.testing.assert_close(ours.model.state_dict(), plain.model.state_dict())
             assert runs.logged(ours, "grad_norm") == pytest.approx(runs.logged(plain, "grad_norm"), rel=1e-4)
         assert min(runs.logged(plain, "grad_norm")) > plain.args.max_grad_norm, "nothing was clipped"
+
+    on_ranks(2, body, tmp_path)
+
+
+def test_the_guides_lines_train_as_ddp_does(runs, tmp_path):
+    def body(comm):
+        plain = runs.trainer(tmp_path, None, dropout=0.0)
+        plain.train()
+        names = {"pycoll": pycoll, "transformers": importlib.import_module("transformers")}
+        names |= {"model": runs.model(dropout=0.0), "args": plain.args, "data": runs.DATA}
+        exec(code_run_by(__file__), names)
+        assert names["trainer"].model_wrapped is names["model"], "DDP has averaged the gradients"
+        torch.testing.assert_close(names["model"].state_dict(), plain.model.state_dict())
 
     on_ranks(2, body, tmp_path)
 

@@ -5,6 +5,7 @@ of sh is typed. A block of text right behind it has lines that must be among wha
 A comment before a block says that it is run elsewhere, or why not at all: <!-- not run: REASON -->.
 <!-- run with: OPTIONS --> adds options to each command, to shorten a measurement. C++ is quoted from compiled sources.
 <!-- run on hosts --> is typed on the first of three emulated hosts, which share no disk.
+<!-- run by tests/FILE.py --> marks a fragment for which that file provides the framework, the model and the data.
 """
 
 import re
@@ -42,6 +43,12 @@ def blocks_of(page: Path) -> list[Block]:
 
 def all_blocks() -> list[Block]:
     return [block for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))) for block in blocks_of(page)]
+
+
+def code_run_by(file: str) -> str:
+    """Returns the fragment that the manual leaves to this file of the tests."""
+    (block,) = (each for each in all_blocks() if each.remark == f"run by {Path(file).resolve().relative_to(ROOT)}")
+    return block.code
 
 
 def shell(commands: str) -> list[str]:
