@@ -12,6 +12,10 @@ if TYPE_CHECKING:
     from pycoll import Communicator
 
 
+class Seconds(float):
+    """What an act returns if it has timed the relevant part of itself."""
+
+
 def rotated[T](items: Sequence[T], turn: int) -> list[T]:
     """The order of round number `turn`: each round begins one item later than the one before."""
     first = turn % max(1, len(items))
@@ -37,8 +41,8 @@ def slowest_in_turns[T](
     def sample(act: Callable[[], object]) -> float:
         comm.barrier()
         begin = time.perf_counter()
-        act()
-        return time.perf_counter() - begin
+        result = act()
+        return result if isinstance(result, Seconds) else time.perf_counter() - begin
 
     seconds = take_turns(list(acts.values()), rounds, sample, rotate=rotate, warmup=warmup)
     return dict(zip(acts, comm.allreduce(seconds, "max").T, strict=True))
