@@ -1,4 +1,4 @@
-"""The communicator of all ranks: how it begins, and how it follows torch's default group."""
+"""Creates the communicator of all ranks, and keeps its ranks equal to those of torch's default group."""
 
 import hashlib
 import os
@@ -45,7 +45,7 @@ _world_lock = threading.Lock()
 
 
 class _Origin:
-    """Records the timeout and ranks that a world has taken from torch's default group, if init() detected its ranks."""
+    """Links a world communicator to the default group of torch from which it has its ranks and its timeout."""
 
     def __init__(self, world: Communicator, timeout: float | None) -> None:
         self.lineage = weakref.ref(world._lineage)
@@ -140,10 +140,10 @@ def init(
 
 @contextmanager
 def torchs_world() -> Iterator[Communicator]:
-    """Provides the world for a collective that replaces one of torch's. Collective.
+    """Yields the world communicator for a collective that replaces one of torch's. Collective.
 
-    It has the ranks of the default group even if the world was made before that, and meanwhile it has the group's
-    timeout even if that is short. A group of only some of the launcher's ranks does not count.
+    The world is rebuilt if it predates torch's default group and has other ranks. Inside the block, it has that group's
+    timeout, even a short one. A group of only some of the launcher's ranks is ignored.
     """
     world = init()
     with _world_lock:
@@ -272,9 +272,10 @@ def _follow_default_group(world: Communicator, origin: _Origin, group: Any, time
 
 
 def _processes(comm: Communicator) -> list[tuple[str, tuple[int, ...]]]:
-    """Returns the host and process of each rank.
+    """Returns the host name and the process identity of each rank.
 
-    A world and a later group have equal lists if they have the same ranks, and none has made another world between.
+    The lists of a world and of a later group are equal if both have the same ranks, and no rank has created another
+    world in between.
     """
     return [(peer.host, peer.process) for peer in comm._roster.peers]
 

@@ -186,9 +186,9 @@ def input_of(args: argparse.Namespace) -> tuple[int, Feeder | None]:
 
 
 def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
-    """Returns the Slurm allocation if ranks are to run on other nodes than this one.
+    """Returns the Slurm allocation, or None unless some ranks are to run on other nodes than this one.
 
-    Without -n, they fill its tasks.
+    Without -n, there is a rank for each of its tasks.
     """
     if args.part or args.launcher == "env" or (args.elastic and args.launcher == "auto"):
         return None
@@ -337,7 +337,7 @@ def program_of(args: argparse.Namespace) -> list[str]:
 
 
 def placement_of(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi | None) -> Placement:
-    """Returns the placement, assuming that every host has this machine's cores and as many ranks as the fullest."""
+    """Returns the ranks' placement, assuming that all hosts have this machine's cores and the largest rank count."""
     if not (entries and mpi):
         return Placement(args.ranks, args.ranks, len(machine.cores()), "", args.bind)
     here = max(host.ranks for host in hosts_of(args, entries))

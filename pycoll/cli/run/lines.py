@@ -1,7 +1,7 @@
-"""Merges what several processes write into one stream, in which lines stay whole and progress bars move.
+"""Merges the output of several processes into one stream, keeping lines whole and progress bars animated.
 
-An unfinished line is shown after a moment, and other sources then wait for its end. If that does not come they
-interrupt it, and it is repeated from its start when it goes on. Nobody waits for a progress bar.
+An unfinished line is shown after a short delay, and other sources then wait for its end. After a timeout they interrupt
+it, and it is repeated from its start when it continues. No source waits for a progress bar.
 
 rank.sh runs this file for ranks that mpirun has started on other machines, so it imports nothing of pycoll.
 """
@@ -18,10 +18,10 @@ from functools import cache
 
 SHOW_DELAY = 0.1  # seconds before an unfinished line is shown
 LINE_TIMEOUT = 3.0  # seconds that other sources wait for the end of such a line
-_BLOCK = 4096  # bytes; a program that buffers its output cuts it at multiples of this
-_MOST_HELD = 16 << 20  # bytes of an unfinished line
+_STDIO_BLOCK_BYTES = 4096  # bytes; a program that buffers its output cuts it at multiples of this
+_MAX_LINE_BYTES = 16 << 20  # bytes of an unfinished line
 _LINE_START = re.compile(rb"(?<=\n)(?=[^\r])|(?<=\r)(?=[^\r\n])")
-_REDRAWS = re.compile(rb"\r(?!\n)")
+_CARRIAGE_RETURN = re.compile(rb"\r(?!\n)")
 
 
 class File:
@@ -49,9 +49,10 @@ class File:
 
 
 class Sink:
-    """A file that several sources share.
+    """An output file that several sources share.
 
-    whole: it leads to an mpirun, which holds unfinished lines back or mixes them. So each update of a bar is a line.
+    whole: only complete lines are written, so each update of a progress bar becomes a line. That is for output to an
+    mpirun, which holds unfinished lines back or mixes them.
     """
 
     def __init__(self, file: File, *, whole: bool = False) -> None:
@@ -66,7 +67,7 @@ class Sink:
     def put(self, source: Source, text: bytes) -> None:
         with self._changed:
             self._changed.wait_for(lambda: self.is_free_for(source), LINE_TIMEOUT)
-            if self.open is not source and not _REDRAWS.match(text):
+            if self.open is not source and not _CARRIAGE_RETURN.match(text):
                 text = source.shown + text
             replaces = b"\r" in text and b"\n" not in text
             before = b"" if self.open is source else self._interrupt(by_bar=replaces)
@@ -80,7 +81,7 @@ class Sink:
             self._changed.notify_all()
 
     def offer(self, source: Source, text: bytes) -> bool:
-        """Writes an unfinished line, unless that would interrupt one that is waited for. Returns whether it did."""
+        """Writes an unfinished line, unless another source's line must end first. Returns whether it did."""
         with self._changed:
             if is_free := self.is_free_for(source) and not self.whole:
                 self.put(source, text)
@@ -129,7 +130,7 @@ class Source:
             self.is_bar = self.may_be_interrupted = False
         self.is_bar |= b"\r" in line
         shown = (self.shown + line if continued and not ended else line).rpartition(b"\r")[2]
-        self.shown = shown if len(shown) <= _BLOCK else b""
+        self.shown = shown if len(shown) <= _STDIO_BLOCK_BYTES else b""
 
     def copy(self, stop: int | None = None) -> None:
         """Copies to the sink until all writers close, or until descriptor `stop` is readable and all is drained."""
@@ -142,12 +143,12 @@ class Source:
                 self._sink.put(self, bytes(held) + lines + ended)
                 held, due = bytearray(), math.inf
             held += rest
-            now, is_bar = time.monotonic(), self.is_bar or b"\r" in held[-_BLOCK:]
+            now, is_bar = time.monotonic(), self.is_bar or b"\r" in held[-_STDIO_BLOCK_BYTES:]
             if not held:
                 continue
-            if len(held) > _MOST_HELD or (is_bar and now >= due):
+            if len(held) > _MAX_LINE_BYTES or (is_bar and now >= due):
                 self._sink.put(self, bytes(held))
-            elif chunk and len(chunk) % _BLOCK == 0 and not is_bar:  # The rest is in the program's buffer.
+            elif chunk and len(chunk) % _STDIO_BLOCK_BYTES == 0 and not is_bar:  # The rest is in the program's buffer.
                 due = math.inf
                 continue
             elif is_bar or (now < due and self._sink.open is not self):
@@ -174,7 +175,7 @@ class Source:
             chunk = os.read(self._fd, 1 << 16)
         except OSError:  # This is how a pseudo-terminal ends.
             return None
-        self.last_bytes = (self.last_bytes + chunk)[-4 * _BLOCK :]
+        self.last_bytes = (self.last_bytes + chunk)[-4 * _STDIO_BLOCK_BYTES :]
         if self._log:
             self._log.write(chunk)
         return chunk or None
@@ -225,7 +226,10 @@ def tag_of(rank: int) -> bytes:
 
 
 def _filter_rank_output(rank: int) -> None:
-    """Tags and logs a rank's output until descriptor 3 signals its exit. A fork continues for the rank's children."""
+    """Tags and logs a rank's output until descriptor 3 signals the rank's exit.
+
+    A forked process then forwards the output of any children that outlive the rank.
+    """
     if logs := os.environ.get("PYCOLL_RUN_LOGS", ""):
         with suppress(OSError):  # log_of() says what is wrong.
             os.makedirs(logs, exist_ok=True)  # noqa: PTH103 (pathlib would double the time that this takes to start)

@@ -140,10 +140,11 @@ def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
 
 
 def marked(program: Sequence[str], *, is_shown: bool) -> list[str]:
-    """Returns the program's words, with those that mpirun would interpret escaped for rank.sh.
+    """Returns the program's command line, with a prefix on the words that mpirun would interpret. rank.sh removes it.
 
     Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's acts on some of
-    its own options. Those vary with its version, so all options are marked, unless people are to read the command.
+    its own options. Those vary with its version, so all options are escaped. With `is_shown`, the command is for people
+    to read, and only the known ones are.
     """
     options = r"--?(\w*mca|(map|rank)-?by|bind-?to|runtime-options|rtos|personality|app)(=|$)" if is_shown else "-"
     return [_ESCAPE_PREFIX + word if re.match(rf":?$|{options}|{_ESCAPE_PREFIX}", word) else word for word in program]

@@ -10,9 +10,9 @@ from .lines import say
 
 
 def passes_task_on(args: argparse.Namespace) -> bool:
-    """Returns whether a single rank, if it is started without mpirun, takes this process's place in the outer job.
+    """Returns whether the single rank that this process starts should replace it as a rank of the outer MPI job.
 
-    A Python program that has started this process may be that job's rank itself.
+    That is not so if a Python program has started this process, since that program may be the outer job's rank.
     """
     is_task = launcher.mpi_launcher() and (launcher.mpi_size() or 1) > 1 and not ancestors.is_child_of_script()
     is_connected = "PMI_FD" not in os.environ or task_descriptors()
@@ -26,7 +26,10 @@ def task_descriptors() -> list[int]:
 
 
 def warn_of_copies(args: argparse.Namespace, *, is_task: bool) -> None:
-    """Warns, in the first task only, that several copies run. With `is_task`, the ranks take the copies' places."""
+    """Warns, in the first task only, that several copies of `pycoll run` are running.
+
+    is_task: the result of passes_task_on().
+    """
     if args.part or "PYCOLL_RUN_DIR" in os.environ:
         return
     name, tasks, is_first = "srun", slurm.step_tasks(), os.environ.get("SLURM_PROCID") == "0"

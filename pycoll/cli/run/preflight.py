@@ -149,9 +149,10 @@ class Starts:
         return {node: code for node in nodes if (code := exit_code(self._processes[node]))}
 
     def _mismatched_scripts(self) -> list[tuple[Host, Host]]:
-        """Pairs each host whose script differs from the first host's with that host.
+        """Returns a pair (host, first host) for each host whose script differs from the first host's.
 
-        It needs a launcher without a copy.
+        This matters only if the launcher lacks the script. Otherwise each host has compared its own with the
+        launcher's.
         """
         known = [(host, checksum) for host, checksum in zip(self._hosts, self._checksums, strict=True) if checksum]
         return [(host, known[0][0]) for host, checksum in known if checksum != known[0][1]]

@@ -44,7 +44,8 @@ def start_mpi(
 ) -> Job:
     """Starts mpirun with the command `line`, and returns its job.
 
-    private: variables that the command line lacks. hosts: with their numbers of ranks. named: the command names them.
+    private: variables that are passed by the environment, and not in the command line. hosts: the hosts with their
+    numbers of ranks. named: whether the command lists the hosts.
     """
     # Only this command line decides on tags and logs, and not an outer `pycoll run`.
     dropped: tuple[str, ...] = (
@@ -166,7 +167,7 @@ def start_ranks(
         return {part.number(i, placement.ranks): exit_code(p) for i, p in enumerate(processes) if p.poll() is not None}
 
     def start_again(rank: int, addresses: str) -> subprocess.Popen:
-        """Starts a replacement on the freed cores and with the freed LOCAL_RANK, by which scripts choose a GPU."""
+        """Starts a replacement rank with a lost rank's cores and LOCAL_RANK, by which scripts choose their GPU."""
         taken = {local for local, process in zip(local_ranks, processes, strict=True) if process.poll() is None}
         local = min(set(range(len(taken) + 1)) - taken)
         return start(rank, local, {"PYCOLL_JOIN": addresses, "LOCAL_RANK": str(local)})

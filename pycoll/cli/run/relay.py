@@ -58,11 +58,11 @@ class Relay:
 
     def __init__(self, env: Mapping[str, str], *, listens: bool = False) -> None:
         self._out, self._errors = standard_sinks()
-        self._tags, self._logs, self._listens = "PYCOLL_RUN_TAG" in env, env.get("PYCOLL_RUN_LOGS", ""), listens
+        self._tags, self._logs, self._keeps_errors = "PYCOLL_RUN_TAG" in env, env.get("PYCOLL_RUN_LOGS", ""), listens
         self._stop, self._running = os.pipe()  # The first is readable once the second is closed.
         self._begun = threading.Event()
         self._threads: list[threading.Thread] = []
-        self._standbys: list[subprocess.Popen] = []
+        self._fallback_readers: list[subprocess.Popen] = []
         self._error_sources: dict[int, tuple[Source, threading.Thread]] = {}
         self._launchers: list[_MessageSource] = []
         self._fds_to_close: list[int] = []  # descriptors that are closed at the end
@@ -120,7 +120,7 @@ class Relay:
         self._begun.wait()
 
     def idle(self) -> float:
-        """Returns the seconds spent waiting for an mpirun's output, not counting waits for our own reader."""
+        """Returns the seconds spent waiting for an mpirun's output, without the time spent blocked in writing it."""
         return min((source.idle() for source in self._launchers), default=0.0)
 
     def last_words(self, rank: int) -> list[str]:
@@ -134,7 +134,7 @@ class Relay:
 
     def finish(self, *, hurried: bool) -> None:
         """Forwards the remaining output. It waits for a slow reader, but at most 5 s if `hurried`."""
-        for standby in self._standbys:
+        for standby in self._fallback_readers:
             standby.kill()
             standby.wait()
         os.close(self._running)
@@ -156,17 +156,17 @@ class Relay:
         def follow(sink: Sink, name: str) -> tuple[Source, threading.Thread]:
             fd = make(sink, name)
             if not on_message:
-                return self._follow(fd, sink, Source(fd, sink, tag, log))
+                return self._start_forwarding(fd, sink, Source(fd, sink, tag, log))
             self._launchers.append(_MessageSource(fd, sink, on_message))
-            return self._follow(fd, sink, self._launchers[-1])
+            return self._start_forwarding(fd, sink, self._launchers[-1])
 
         follow(self._out, "out")
-        if errors is not self._out or self._listens:  # Else one pipe serves both, which keeps their order.
+        if errors is not self._out or self._keeps_errors:  # Else one pipe serves both, which keeps their order.
             following = follow(errors, "errors")
-            if rank is not None and self._listens:
+            if rank is not None and self._keeps_errors:
                 self._error_sources[rank] = following
 
-    def _follow(self, fd: int, sink: Sink, source: Source) -> tuple[Source, threading.Thread]:
+    def _start_forwarding(self, fd: int, sink: Sink, source: Source) -> tuple[Source, threading.Thread]:
         # If we are killed, `cat` takes our place: a rank that prints while it saves its work must not fail for it.
         standby = subprocess.Popen(
             ["/bin/sh", "-c", "read -r _; exec cat <&2 2>/dev/null"],
@@ -184,7 +184,7 @@ class Relay:
 
         thread = threading.Thread(target=copy, daemon=True)
         thread.start()
-        self._standbys.append(standby)
+        self._fallback_readers.append(standby)
         self._threads.append(thread)
         return source, thread
 

@@ -21,10 +21,10 @@ def forwarded() -> set[signal.Signals]:
 
 
 def recipients(folder: Path, number: int) -> set[int]:
-    """Returns the processes that get a signal to the job: the ranks, but not their data loader workers.
+    """Returns the processes to which a signal is forwarded: the ranks, but not their data loader workers.
 
-    A rank is a process that has called init(), or else the one that was started, seen through shells. Wrappers around
-    it get the signal too, unless that would end them and it is not meant to.
+    A rank is a process that has called init(). If none has, it is the started process, or its child if that is a shell.
+    A rank's wrapper processes get the signal too, if they handle it or if it is meant to end the job.
     """
     found = members(folder)
     parents = {pid: int(status(pid, "PPid") or 0) for pid, rank in found.items() if rank is not None}

@@ -37,8 +37,8 @@ class Allocation:
 def changes_for_mpirun(ranks: int, *, is_local: bool) -> dict[str, str]:
     """Returns the Slurm variables to change for mpirun, with "" for those to unset. Outside Slurm there are none.
 
-    mpirun takes its hosts from the job, and a slot for each task. For ranks on this machine it must not see the job.
-    Otherwise it still starts its daemons by srun, and each node gets as many slots as it can need.
+    mpirun takes its hosts from the Slurm job, and a slot for each task. If all ranks are local, the job is hidden from
+    it. Otherwise each node gets `ranks` slots, and mpirun still starts its daemons by srun.
     """
     if is_local:
         return {name: "" for name in _NAMES if name in os.environ}
@@ -53,7 +53,7 @@ def step_tasks() -> int:
 
 
 def allocation() -> Allocation | None:
-    """Returns the job's nodes in a batch script or salloc's shell, and None in a task of srun, which has its node."""
+    """Returns the Slurm job's nodes in a batch script or salloc's shell, and None in a task that srun has started."""
     name = next((name for name in ("SLURM_JOB_NODELIST", "SLURM_NODELIST") if os.environ.get(name)), None)
     if name is None or step_tasks():
         return None

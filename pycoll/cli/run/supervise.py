@@ -245,9 +245,9 @@ class Job:
         self.is_suspended = False
 
     def lingers(self) -> bool:
-        """Returns whether an mpirun outlives the ranks, as it does while a child of theirs holds its descriptors.
+        """Returns whether an mpirun outlives the ranks, as it does while a rank's child keeps its descriptors open.
 
-        Only time in which it could have written counts, since its last output may be waiting for a slow reader.
+        Time during which its output was blocked by a slow reader does not count.
         """
         if not self.reporting or self.unreported():
             return False

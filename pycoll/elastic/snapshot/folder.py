@@ -156,7 +156,7 @@ class Folder:
                     shutil.rmtree(path, ignore_errors=True)
 
     def _is_foreign(self, path: Path) -> bool:
-        """Whether a snapshot is one that this training cannot load, although nothing is wrong with it."""
+        """Returns whether a snapshot is intact but unreadable here, since it has a newer format or another key."""
         try:
             Manifest.parse(path / MANIFEST).authenticate(path / MANIFEST, self.keys)
         except (NewerSnapshot, WrongKey) as error:
@@ -217,7 +217,7 @@ def put(path: Path, content: bytes, like: os.stat_result | None = None) -> None:
 
 
 class Refusal(Error):
-    """A file could not be written; all ranks raise the same sentence."""
+    """A rank could not write a file. All ranks raise it with the same message."""
 
 
 @contextmanager

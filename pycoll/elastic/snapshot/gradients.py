@@ -1,4 +1,4 @@
-"""Gradients that have been accumulated for a step to come, as a part of the state."""
+"""Saves and loads gradients that were accumulated for the next optimizer step."""
 
 import weakref
 from typing import Any

@@ -1,4 +1,4 @@
-"""Finds the last complete snapshot and opens its files, without changing anything where it looks."""
+"""Finds the last complete snapshot and opens its files, without modifying the snapshot directory."""
 
 import itertools
 import shutil
@@ -23,7 +23,7 @@ from .peer_memory import memory_of
 from .run import of_other_runs, runs_in
 from .transfer import Transfer, transfer
 
-_MOST_OPEN = 256  # files of a snapshot; many systems let a process have 1024
+_MAX_OPEN_FILES = 256  # files of a snapshot; many systems let a process have 1024
 
 
 class Files(ExitStack):
@@ -37,7 +37,7 @@ class Files(ExitStack):
     def add(self, path: Path) -> None:
         """Adds a file, replacing any other of the same name. Raises OSError."""
         self._held.pop(path.name, None)
-        if len(self._held) < _MOST_OPEN:
+        if len(self._held) < _MAX_OPEN_FILES:
             self._held[path.name] = self.enter_context(path.open("rb"))
         else:
             path.stat()

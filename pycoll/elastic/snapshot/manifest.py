@@ -110,9 +110,9 @@ class Manifest:
         try:
             check_version("Snapshot", path, version, FORMAT)
         except InvalidArgument as error:
-            raise (NewerSnapshot if _is_whole(version, 1) else InvalidArgument)(str(error)) from None
+            raise (NewerSnapshot if _is_integer(version, 1) else InvalidArgument)(str(error)) from None
         for key, least in (("step", 0), ("ranks", 1)):
-            if not _is_whole(fields.get(key), least):
+            if not _is_integer(fields.get(key), least):
                 cause = f'"{key}" is {fields.get(key)!r:.40}, wanted a whole number of at least {least}'
                 raise damaged("Snapshot", path, cause)
         files = fields.get("files")
@@ -148,7 +148,7 @@ def _with_encryption(manifest: Manifest, fields: Mapping[str, Any], path: Path) 
     return manifest
 
 
-def _is_whole(got: Any, least: int) -> bool:
+def _is_integer(got: Any, least: int) -> bool:
     return type(got) is int and got >= least
 
 
@@ -158,7 +158,7 @@ def _is_file(name: str, fields: Any) -> bool:
 
 
 def _has_types(fields: dict[str, Any]) -> bool:
-    return _is_whole(fields["bytes"], 0) and fields["bytes"] < 1 << 63 and isinstance(fields["sha256"], str)
+    return _is_integer(fields["bytes"], 0) and fields["bytes"] < 1 << 63 and isinstance(fields["sha256"], str)
 
 
 def _checksum(fields: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""The training run that a snapshot belongs to. It begins with a first save(), and goes on wherever that is loaded."""
+"""Identifies a snapshot's training run, which begins with a first save(), and continues in any job that loads it."""
 
 import os
 import weakref
@@ -17,7 +17,7 @@ from .manifest import MANIFEST, Manifest
 
 @dataclass
 class Run:
-    """What a Snapshot knows of its run."""
+    """The id and the progress of the training run that a Snapshot saves."""
 
     id: str | None = None  # None until it has saved or loaded
     step: int = 0  # the step that it has saved or loaded last
@@ -25,7 +25,7 @@ class Run:
     infinite_since: int | None = None  # the first step of the latest snapshots that have infinities and no NaN
 
     def share(self, comm: Communicator) -> None:
-        """Tells the ranks that have joined what the others know. Collective."""
+        """Copies the run's id and `infinite_since` to the ranks that have none, such as new members. Collective."""
         gathered = comm.allgather_object((self.id, self.infinite_since))
         self.id, self.infinite_since = next((each for each in gathered if each[0] is not None), gathered[0])
 
@@ -37,8 +37,11 @@ class Run:
         return is_new
 
     def arrive(self, step: int, model: object, directory: Path) -> None:
-        """Notes a step that is saved or was loaded. A new Snapshot goes on with the run of its model's previous one in
-        that directory, if its first step is a later one."""
+        """Records the step that is being saved or was loaded.
+
+        A new Snapshot continues the run of an earlier one with the same model and directory, if its first step is
+        later.
+        """
         self.step = step
         if isinstance(model, torch.nn.Module):
             earlier = _runs.setdefault(model, {}).get(directory)
@@ -47,10 +50,10 @@ class Run:
             _runs[model][directory] = self
 
     def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
-        """Returns the name of a weight that shows divergence at this step, or "". found: each rank's
-        first_not_finite().
+        """Returns the name of a weight that shows divergence at this step, or "".
 
-        An overflow turns into NaN as training goes on. Infinities that do not are masks.
+        found: each rank's result of first_not_finite(). An overflow turns into NaN within a few steps, so infinities
+        that persist without NaN count as intended mask values.
         """
         with_nan, infinite = (next(filter(None, names), "") for names in zip(*found, strict=True))
         if with_nan or not infinite:

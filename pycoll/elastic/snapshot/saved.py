@@ -57,7 +57,7 @@ class Saved:
         return f"trees.{object_name}" in self._table
 
     def differences(self, object_name: str) -> set[str]:
-        """Returns the names of an object's tensors that differed between ranks, and "" if its pickle did."""
+        """Returns the names of an object's tensors that differed between ranks, plus "" if its other state did."""
         names = {key.partition(".")[2] for key in self._table if re.match(r"rank\d+\.", key)}
         tensors = {name.removeprefix(f"{object_name}.") for name in names if name.startswith(f"{object_name}.")}
         return tensors | {""} if f"trees.{object_name}" in names else tensors
@@ -159,7 +159,10 @@ def _parameters_differed(saved: Saved, object_name: str, module: torch.nn.Module
 
 
 def _were_replicas(saved: Saved, objects_by_name: Mapping[str, Any]) -> bool:
-    """Whether models differed only by local steps. A program that merely evaluates has no optimizer that tells."""
+    """Returns whether the ranks' models differed only because of local steps, as under local SGD.
+
+    A program that only evaluates passes no such optimizer, so the saved optimizer's state decides then.
+    """
     if has_local_steps(objects_by_name.values()):
         return True
     if isinstance(objects_by_name.get("optimizer"), DataParallelOptimizer) or not saved.has("optimizer"):

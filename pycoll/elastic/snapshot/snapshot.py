@@ -226,8 +226,10 @@ class Snapshot:
         return self._writer.comm
 
     def _feedback(self) -> dict[str, Any]:
-        """Returns the models' compression states that were not passed explicitly, under names that no keyword can
-        have."""
+        """Returns the models' compression states that were not passed explicitly.
+
+        Their names contain a hyphen, so they cannot collide with a keyword argument.
+        """
         given = self._state.values()
         found = [state for state in feedback_of(given) if all(state is not stateful for stateful in given)]
         if not all(has_names(state) for state in found):

@@ -1,4 +1,4 @@
-"""Finds out whether a snapshot's weights are finite. One of a run that has diverged must not displace a good one."""
+"""Checks whether a snapshot's weights are finite, so that a diverged snapshot never replaces a good one."""
 
 import math
 from collections.abc import Collection, Iterator, Mapping
@@ -9,7 +9,7 @@ import torch
 from ...base.device_arrays import lacks_storage
 from ..ownership import State
 
-_CHECKED = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
+_FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 def weights_among(names: Collection[str], objects: Mapping[str, Any], only: Collection[str] | None = None) -> list[str]:
@@ -25,7 +25,7 @@ def weights_among(names: Collection[str], objects: Mapping[str, Any], only: Coll
 
 
 def infinite_weights(objects: Mapping[str, Any]) -> set[str]:
-    """Returns the parameters whose part on this rank has an infinity. Before training, those are masks."""
+    """Returns the parameters whose local shard has an infinity. Before training, such values are intended masks."""
     parts = {name: getattr(weight, "_local_tensor", weight) for name, weight in _parameters(objects)}
     return {name for name, part in parts.items() if not lacks_storage(part) and any(map(math.isinf, _extremes(part)))}
 
@@ -50,4 +50,4 @@ def _extremes(tensor: torch.Tensor) -> list[float]:
     """Returns a tensor's minimum and maximum, which propagate NaN and need no array of flags; [] if it is empty or its
     dtype is not checked."""
     values = torch.view_as_real(tensor.detach().resolve_conj()) if tensor.is_complex() else tensor.detach()
-    return [each.item() for each in values.aminmax()] if values.numel() and values.dtype in _CHECKED else []
+    return [each.item() for each in values.aminmax()] if values.numel() and values.dtype in _FLOAT_DTYPES else []

@@ -1,4 +1,4 @@
-"""Writes a Snapshot's copies in the background, on a communicator that follows the members of the job."""
+"""Writes snapshots in a background thread, on a communicator that is rebuilt when the job's members change."""
 
 import atexit
 import os
@@ -47,7 +47,7 @@ class Writer(Follower):
         optimizer, self._others = state.optimizer, state.others
         follows = isinstance(optimizer, OptimizerWrapper) and optimizer.goes_on
         self._optimizer = optimizer if follows and follower_of(optimizer).comm().members == job.members else None
-        self.lineage, self._continuing = lineage_of(job), _weakly(job)
+        self.lineage, self._continuing = lineage_of(job), _weak_reference(job)
         self.comm = self._duplicate(job)
         self.run = Run()
         self.has_loaded = self._has_saved = False
@@ -56,13 +56,15 @@ class Writer(Follower):
         self._all_arrived = threading.Event()  # set once all ranks have called save() for the latest snapshot
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
-        self._logged: Error | None = None  # why the latest snapshot has failed, if that was only logged
+        self._logged_error: Error | None = None  # why the latest snapshot has failed, if that was only logged
         _live.add(self)
-        call_at_childs_end(_finish, priority=2)  # before its communicators are closed
+        call_at_childs_end(_finish_at_exit, priority=2)  # before its communicators are closed
         self.lineage.followers[str(path)] = self
 
     def make_ready(self, step: int) -> bool:
-        """Follows the members and waits for the previous snapshot. Returns False if a loss prevents this one."""
+        """Switches to the current members, and waits for the previous snapshot. Returns False if a lost rank prevents
+        it.
+        """
         _last_to_save[self.path] = id(self)
         try:
             with error_context(self._not_saved(step), LOSSES):
@@ -84,7 +86,7 @@ class Writer(Follower):
 
     def start(self, state: State) -> None:
         """Starts to write, after make_ready()."""
-        self._has_saved, self.calls, self._logged = True, self.calls + 1, None
+        self._has_saved, self.calls, self._logged_error = True, self.calls + 1, None
         _failed.discard(self)
         self._all_arrived.clear()
         self._thread = start_thread(
@@ -122,10 +124,10 @@ class Writer(Follower):
             self.wait()
             if self._has_saved and self.comm.node_rank == 0 and not self.comm.closed:
                 move_to_disk(memory_of(self.path), self.path)
-            if self._logged:
-                raise self._logged
+            if self._logged_error:
+                raise self._logged_error
         finally:
-            self._logged = None
+            self._logged_error = None
             _live.discard(self)
             _failed.discard(self)
             if self.lineage.followers.get(str(self.path)) is self:
@@ -155,7 +157,7 @@ class Writer(Follower):
             self._fail(failure)
 
     def _fail(self, error: Exception) -> None:
-        """Leaves the error for the next call, or for the exit."""
+        """Stores the error, which the next call raises, or which is reported at exit."""
         self._error = error
         _failed.add(self)
 
@@ -183,7 +185,7 @@ class Writer(Follower):
         """Implements Snapshot.move()."""
         self._switch(job)
         if lineage_of(job) is not self.lineage:
-            self.lineage, self._continuing = lineage_of(job), _weakly(job)
+            self.lineage, self._continuing = lineage_of(job), _weak_reference(job)
         self.run.share(job)
 
     def follow(self) -> None:
@@ -200,7 +202,7 @@ class Writer(Follower):
             self.wait()
         except Error as error:
             log.warning("%s", error)
-            self._logged = error
+            self._logged_error = error
             _failed.add(self)
         before, own = self.comm, self._duplicate(comm)
         if confirmed:
@@ -219,10 +221,10 @@ class Writer(Follower):
         return self._optimizer is not None or expects_losses(self.lineage.current or self.comm)
 
     def _changed_comm(self) -> Communicator | None:
-        """Returns the communicator of the ranks that have the state now, or None if they have not changed. Collective.
+        """Returns the communicator of the ranks that hold the state now, or None if they have not changed. Collective.
 
-        An optimizer and the job each notice a loss in their own next operation, and all survivors alike. The state is
-        divided among the optimizer's ranks, so those count.
+        The optimizer and the job each notice a lost rank in their own next operation, at the same point on all
+        survivors. The optimizer's ranks take precedence, since the state is divided among them.
         """
         continuing = self._continuing()
         job = recovery_of(continuing).comm if continuing else self.lineage.current
@@ -234,7 +236,7 @@ class Writer(Follower):
         return job if job is not None and set(job.members) < set(self.comm.members) else None
 
 
-def _weakly(comm: Any) -> Callable[[], ContinuingCommunicator | None]:
+def _weak_reference(comm: Any) -> Callable[[], ContinuingCommunicator | None]:
     """Returns a weak reference to a ContinuingCommunicator, else a function that returns None. A strong reference would
     keep a dropped communicator open."""
     return weakref.ref(comm) if isinstance(comm, ContinuingCommunicator) else lambda: None
@@ -252,17 +254,17 @@ _last_to_save: dict[Path, int] = {}
 _threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
 
 
-def _forget() -> None:
+def _reset_after_fork() -> None:
     """Clears the writers in a forked child, which must not finish its parent's snapshots."""
     _live.clear()
     _threads.clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 @atexit.register
-def _finish() -> None:
+def _finish_at_exit() -> None:
     """Finishes pending snapshots at exit, so that a program that ends with code 0 has its last one."""
     if (cause := uncaught_exception() or childs_error()) is None:
         for writer in list(_live):

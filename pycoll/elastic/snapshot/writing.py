@@ -142,7 +142,7 @@ def _new_key(comm: Communicator, keys: Keys, name: str) -> tuple[Encryption | No
 
 
 def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Cipher | None) -> tuple[Any, Any]:
-    """Writes tensors as torch.distributed.checkpoint does; returns its plan, and where it put them."""
+    """Writes tensors in the format of torch.distributed.checkpoint. Returns its save plan and the write results."""
     nested: dict[str, Tensors] = {}
     for name, tensor in part.items():
         object_name, _, key = name.partition(".")
@@ -172,7 +172,7 @@ def _writer(folder: Path, data_key: Cipher | None) -> FileSystemWriter:
 
 
 class _EncryptingFiles(FileSystem):
-    """Encrypts what torch's writer writes, before it reaches a file."""
+    """A file system for torch's checkpoint writer that encrypts all data before they reach a file."""
 
     def __init__(self, data_key: Cipher) -> None:
         self._data_key = data_key
