@@ -33,7 +33,9 @@ class Cast(Codec):
     keeps_every_element = True
 
     def __post_init__(self) -> None:
-        _set_core(self, _core.Encoder.blocks(_HALVES[check_name("Cast", "to", self.to, _HALVES)], 256, False, 0))
+        _set_core(
+            self, _core.Encoder.blocks(_HALF_FORMATS[check_name("Cast", "to", self.to, _HALF_FORMATS)], 256, False, 0)
+        )
 
 
 @dataclass(frozen=True)
@@ -86,16 +88,16 @@ class Int2(Codec):
     core: _core.Encoder = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        _set_core(self, _core.Encoder.int2(_block("Int2", self.block)))
+        _set_core(self, _core.Encoder.int2(_checked_block_size("Int2", self.block)))
 
 
 @dataclass(frozen=True)
 class Elias(Codec):
     """Uniform quantization with a variable-length code: small elements become zeros, and large ones take more bits.
 
-    Each block of 4096 elements takes the finest step whose code fits. It is meant for gradients, and needs error
-    feedback. bits: the payload's size for each element, 0.5 to 4. Below 2, DistributedOptimizer and the DDP hook rotate
-    each matrix first.
+    Each block of 4096 elements uses the smallest quantization step whose code fits the payload. It is meant for
+    gradients, and needs error feedback. bits: the payload's size for each element, 0.5 to 4. Below 2,
+    DistributedOptimizer and the DDP hook rotate each matrix first.
     """
 
     bits: float = 2.0
@@ -107,7 +109,7 @@ class Elias(Codec):
 
     @property
     def wants_rotation(self) -> bool:  # type: ignore[override]
-        """True below two bits."""
+        """True if `bits` is below 2, where rotating a matrix before encoding reduces the error."""
         return self.bits < 2
 
 
@@ -123,7 +125,7 @@ class Fp8(Codec):
 
     def __post_init__(self) -> None:
         format = check_name("Fp8", "format", self.format, ("e4m3", "e5m2"))
-        _set_core(self, _core.Encoder.blocks(format, _block("Fp8", self.block), False, 0))
+        _set_core(self, _core.Encoder.blocks(format, _checked_block_size("Fp8", self.block), False, 0))
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,7 @@ class Sign(Codec):
     is_sign_only = True
 
     def __post_init__(self) -> None:
-        _set_core(self, _core.Encoder.blocks("bit", _block("Sign", self.block), False, 0))
+        _set_core(self, _core.Encoder.blocks("bit", _checked_block_size("Sign", self.block), False, 0))
 
 
 @dataclass(frozen=True)
@@ -163,8 +165,8 @@ class TopK(Codec):
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
         """The codec object of the compiled core. With a schedule, get it from at(step)."""
-        ratio, k = _sparsity("TopK", _unscheduled("TopK", self.ratio), self.k)
-        values = _VALUES[check_name("TopK", "values", self.values, _VALUES)]
+        ratio, k = _checked_sparsity("TopK", _constant_ratio("TopK", self.ratio), self.k)
+        values = _VALUE_FORMATS[check_name("TopK", "values", self.values, _VALUE_FORMATS)]
         return _core.Encoder.topk(ratio, k, bool(self.exact), values)
 
     def at(self, step: int) -> TopK:
@@ -204,8 +206,8 @@ class TileTopK(Codec):
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
         """The codec object of the compiled core. With a schedule, get it from at(step)."""
-        ratio, k = _sparsity("TileTopK", _unscheduled("TileTopK", self.ratio), self.k)
-        width = _WIDTHS[check_name("TileTopK", "values", self.values, _WIDTHS)]
+        ratio, k = _checked_sparsity("TileTopK", _constant_ratio("TileTopK", self.ratio), self.k)
+        width = _VALUE_BITS[check_name("TileTopK", "values", self.values, _VALUE_BITS)]
         return _core.Encoder.tiles(ratio, k, check_whole("TileTopK", "tile", self.tile, 1, U32), width)
 
     def at(self, step: int) -> TileTopK:
@@ -233,7 +235,7 @@ class RandomK(Codec):
     is_summable = True
 
     def __post_init__(self) -> None:
-        ratio, k = _sparsity("RandomK", self.ratio, self.k)
+        ratio, k = _checked_sparsity("RandomK", self.ratio, self.k)
         _set_core(self, _core.Encoder.randomk(ratio, k, check_whole("RandomK", "seed", self.seed, 0, U64)))
 
 
@@ -255,7 +257,7 @@ class SharedScale(Codec):
 
     def __post_init__(self) -> None:
         bits = check_whole("SharedScale", "bits", self.bits, 1, 64)
-        _set_core(self, _core.Encoder.shared_scale(bits, _block("SharedScale", self.block)))
+        _set_core(self, _core.Encoder.shared_scale(bits, _checked_block_size("SharedScale", self.block)))
 
 
 def Chain(sparse: TopK, values: Codec) -> TopK:
@@ -272,20 +274,20 @@ def Chain(sparse: TopK, values: Codec) -> TopK:
 
 
 # These map the public names of formats to the core's.
-_HALVES = {"bf16": "bf16", "fp16": "f16"}
-_VALUES = {"fp32": "f32", "int8": "int8", "int4": "int4", **_HALVES}
-_WIDTHS = {"int2": 2, "int4": 4, "int8": 8, "bf16": 16, "fp32": 32}  # bits of a value in TileTopK
+_HALF_FORMATS = {"bf16": "bf16", "fp16": "f16"}
+_VALUE_FORMATS = {"fp32": "f32", "int8": "int8", "int4": "int4", **_HALF_FORMATS}
+_VALUE_BITS = {"int2": 2, "int4": 4, "int8": 8, "bf16": 16, "fp32": 32}  # bits of a value in TileTopK
 
 
 def _set_core(codec: Codec, core: _core.Encoder) -> None:
     object.__setattr__(codec, "core", core)
 
 
-def _block(codec: str, block_size: Any) -> int:
+def _checked_block_size(codec: str, block_size: Any) -> int:
     return check_whole(codec, "block", block_size, 1, U32)
 
 
-def _unscheduled(codec: str, ratio: float | Schedule) -> float:
+def _constant_ratio(codec: str, ratio: float | Schedule) -> float:
     if isinstance(ratio, Schedule):
         raise InvalidArgument(
             f"{codec}: its ratio follows a schedule; give it to DistributedOptimizer, or call at(step)"
@@ -293,11 +295,13 @@ def _unscheduled(codec: str, ratio: float | Schedule) -> float:
     return ratio
 
 
-def _sparsity(codec: str, ratio: Any, k: Any) -> tuple[float, int]:
+def _checked_sparsity(codec: str, ratio: Any, k: Any) -> tuple[float, int]:
     """Checks and returns `ratio` and `k`. 0 means not given; the core requires exactly one of them."""
     return check_number(codec, "ratio", ratio, least=0, most=1), check_whole(codec, "k", k, 0, U64)
 
 
 def _integer_encoder(codec: str, format: str, block: Any, rounding: Any, seed: Any) -> _core.Encoder:
     stochastic = check_name(codec, "rounding", rounding, ("nearest", "stochastic")) == "stochastic"
-    return _core.Encoder.blocks(format, _block(codec, block), stochastic, check_whole(codec, "seed", seed, 0, U64))
+    return _core.Encoder.blocks(
+        format, _checked_block_size(codec, block), stochastic, check_whole(codec, "seed", seed, 0, U64)
+    )

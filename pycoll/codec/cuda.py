@@ -81,7 +81,10 @@ def _checked_output(operation: str, name: str, x: Any) -> Any:
 
 @contextmanager
 def _common_stream(operation: str, kernels: Any, *arrays: Any) -> Iterator[int]:
-    """Yields the stream of the first array that has one. It waits for the others' streams, and they for it after."""
+    """Yields the stream of the first array that has one, synchronized with the other arrays' streams.
+
+    The yielded stream waits for the other streams before the block, and they wait for it after the block.
+    """
     named = [_stream_of(operation, x) for x in arrays if x is not None]
     own, *others = dict.fromkeys(stream or 0 for stream in sorted(named, key=lambda stream: stream is None))
     for other in others:
@@ -92,7 +95,7 @@ def _common_stream(operation: str, kernels: Any, *arrays: Any) -> Iterator[int]:
 
 
 def _stream_of(operation: str, x: Any) -> int | None:
-    """Returns the stream of x, or None if x names none. It is then ready in the order of the default stream."""
+    """Returns the CUDA stream of x, or None if x names no stream and is thus ordered on the default stream."""
     if torch := torch_of(x):
         stream = torch.cuda.current_stream(x.device).cuda_stream if x.is_cuda else None
     elif cupy := cupy_of(x):

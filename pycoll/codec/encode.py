@@ -52,7 +52,7 @@ def encode(
         check_storage("encode", array)
     if cuda_codec.is_on_device(x):
         return cuda_codec.encode(core, x, wire, residual, (step, stream, index))
-    target = np.empty(core.most_bytes(_count(x)), np.uint8) if wire is None else wire
+    target = np.empty(core.most_bytes(_element_count(x)), np.uint8) if wire is None else wire
     bytes = core.encode(x, target, residual, step, stream, index)
     return target[:bytes].copy() if wire is None and bytes < target.size // 2 else target[:bytes]
 
@@ -91,7 +91,7 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     return out
 
 
-def _count(x: Any) -> int:
+def _element_count(x: Any) -> int:
     shape = getattr(x, "shape", None)
     return int(np.prod(shape, dtype=np.int64)) if shape is not None else _bytes_of(x).size // 4
 

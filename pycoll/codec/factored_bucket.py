@@ -1,10 +1,11 @@
 """One rank's arithmetic for a bucket under PowerSGD with a budget of bits. low_rank.py does the communication.
 
-A matrix M is turned so that its rows are the longer side, and is approximated as Q.T @ P. Both factors have `rank`
-rows: P's are short and orthonormal, and Q's are long. Each direction thus fills a codec's blocks of its own, and is
-rounded as finely as the others, however small it is. Interleaved directions end at a much higher loss.
+A matrix M is transposed if needed so that it has at least as many rows as columns, and is approximated as Q.T @ P. Both
+factors have `rank` rows: P (the short factor) has orthonormal rows, and Q (the long factor) has rows as long as M's
+longer side. Each rank-one component thus fills codec blocks of its own, and is quantized as finely as the others,
+however small it is. If components are interleaved, training ends at a much higher loss.
 
-Each matrix takes four products by its library. All else is done for the whole bucket by csrc/kernels/low_rank.h.
+NumPy or torch computes four products for each matrix. csrc/kernels/low_rank.h does the rest for the whole bucket.
 """
 
 from collections.abc import Sequence
@@ -15,14 +16,15 @@ from .matrices import cast, empty, is_on_host, library_of, matrix_in, pieces, pu
 
 #: The rules by which the residual is kept. docs/internals/compression.md describes both.
 FIRST_RULE, LATEST_RULE = 1, 2
-_SEEDS = 2**31 - 1
+_SEED_MODULUS = 2**31 - 1
 
 
 class Matrix(NamedTuple):
     """One matrix of a bucket, with its output and the rank of its factors.
 
     x and out have two dimensions. first: the index of its first element in the residual.
-    guess: what finish() has returned for it before, or None. Ranks may differ in it, and still get the same result.
+    guess: the start of the power iteration, from the last finish(), or None. Processes may have different guesses, and
+    still get the same result.
     """
 
     x: Any
@@ -52,7 +54,7 @@ class _Factored:
         return matrix_in(flat, self._long_offset, self.rank, self.length, is_transposed=is_transposed)
 
     def find_rows(self, work: Any) -> None:
-        """Notes the nonzero rows if they are few, as in an embedding table. On a GPU that would block."""
+        """Records the nonzero rows if they are few, as in an embedding table. Not on a GPU, where it would block."""
         if is_on_host(work) and not self.is_turned:
             (rows,) = library_of(work).where(work[self._flags_offset : self._flags_offset + self.length])
             self.rows = rows if 2 * len(rows) < self.length else None
@@ -70,7 +72,7 @@ class FactoredBucket:
         shapes = [(*matrix.x.shape, matrix.rank, matrix.first) for matrix in matrices]
         # Two ranks encode a value only once, and there a pretrained model trains better with all errors fed back.
         keeps_errors = rule == FIRST_RULE or encoders <= 2
-        self._kernels = _core.LowRank(shapes, count, rule == FIRST_RULE, bound, seed % _SEEDS, keeps_errors)
+        self._kernels = _core.LowRank(shapes, count, rule == FIRST_RULE, bound, seed % _SEED_MODULUS, keeps_errors)
         self._matrices, self._residual = matrices, residual
         self._parts = [_Factored(m, residual, at) for m, at in zip(matrices, self._kernels.offsets(), strict=True)]
         self._short_count, self._long_count, self._system_count, work_count = self._kernels.counts()
@@ -92,7 +94,7 @@ class FactoredBucket:
         return self._short
 
     def make_long(self) -> tuple[Any, Any, Any]:
-        """Returns this rank's long factors, zeros for what encoding loses of them, and an array for their mean."""
+        """Returns this rank's long factors, a zeroed array for their encoding error, and an array for their mean."""
         work = self._work
         self._bases, projectors = empty(work, self._short_count), empty(work, self._short_count)
         systems = empty(work, self._system_count, dtype="float64")
@@ -107,7 +109,10 @@ class FactoredBucket:
         return self._long, self._errors, self._means
 
     def finish(self, factor: int) -> list[Any]:
-        """Writes the results times `factor`, and the residual. Returns each matrix's next guess."""
+        """Writes the results, multiplied by `factor`, and updates the residual.
+
+        Returns each matrix's starting guess for the next power iteration.
+        """
         self._kernels.round_long(self._work, self._long, self._errors, self._means)
         for part in self._parts:
             part.find_rows(self._work)

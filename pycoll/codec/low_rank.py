@@ -17,26 +17,32 @@ from .feedback import Feedback
 from .matrices import library_of, plain_arithmetic
 
 FACTOR_CODEC, NARROW_CODEC = Elias(3), Elias(2)
-_LEAST_SIDE, _LEAST_ROW_BITS = 64, 16  # The second keeps the rank above 1.
+_MIN_SIDE, _MIN_ROW_BITS = 64, 16  # The second keeps the rank above 1.
 _BOUND_FACTOR = 2  # Factors leave more behind than a quantizer, so their residual may be so many times as long.
-_TYPES = ("float32", "float16", "bfloat16")
+_DTYPES = ("float32", "float16", "bfloat16")
 
 
 def rank_within(bits: float, shape: tuple[int, ...]) -> int:
     """Returns the highest rank whose factors take at most `bits` per element, or 0 if the array is too narrow."""
     rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
-    if min(rows, columns) < max(_LEAST_SIDE, _LEAST_ROW_BITS / bits):
+    if min(rows, columns) < max(_MIN_SIDE, _MIN_ROW_BITS / bits):
         return 0
     return int(bits * rows * columns / (FACTOR_CODEC.bits * (rows + columns)))
 
 
 def bits_of(bits: float, shape: tuple[int, int]) -> float:
-    """Returns the total bits of a matrix's factors under this budget. The short factor has an extra row of weights."""
+    """Returns the size in bits of a matrix's factors under a budget of `bits` per element.
+
+    The size includes one extra row of weights in the short factor.
+    """
     return FACTOR_CODEC.bits * (rank_within(bits, shape) * sum(shape) + min(shape))
 
 
 class LowRankRun:
-    """A pending low-rank allreduce. Short factors and narrow arrays start at once; send_long() or wait() continues.
+    """A pending low-rank allreduce, which sends each matrix as a short and a long factor.
+
+    The short factors, and arrays that are too narrow to factor, are sent at once. send_long() or wait() sends the long
+    factors.
 
     codec: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op and further arguments of its calls;
     also `encoders`, the number of ranks that encode a term of each sum.
@@ -60,10 +66,10 @@ class LowRankRun:
             self._like = inputs[0]
             matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
             rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
-            with self._computing("encode"):
+            with self._timed_phase("encode"):
                 self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, codec.seed, encoders)
                 short = self._bucket.make_short()
-            self._start(comm, short, Feedback())
+            self._start_allreduce(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
             if not rank:  # Neighbours share a call, since their residual is in one piece.
                 places = list(group)
@@ -71,7 +77,9 @@ class LowRankRun:
                 narrow = Feedback(residual=None if residual is None else residual[self._ends[begin] : self._ends[end]])
                 narrow._set_rule(*feedback._rule)
                 results = None if out is x else outputs[begin:end]
-                self._start(comm, inputs[begin:end], narrow, codec=NARROW_CODEC, out=results, op=options["op"])
+                self._start_allreduce(
+                    comm, inputs[begin:end], narrow, codec=NARROW_CODEC, out=results, op=options["op"]
+                )
 
     def __repr__(self) -> str:
         return f"<pycoll.Work of {self._codec!r}: {'done' if self._is_done else 'to be waited for'}>"
@@ -89,18 +97,21 @@ class LowRankRun:
         return Matrix(x, out, rank, self._ends[i], guess)
 
     def has_short(self) -> bool:
-        """True if send_long() would not wait."""
+        """True if the all-reduce of the short factors has finished, so that send_long() would not block."""
         return not self._bucket or bool(self._calls[0][0].done())
 
     def send_long(self, comm: Any, timeout: float | None = None) -> None:
-        """Starts the second all-reduce, unless it has started. comm: that of the first, or a duplicate of it."""
+        """Starts the all-reduce of the long factors, unless it has started.
+
+        comm: the communicator of the short factors' all-reduce, or a duplicate of it.
+        """
         if self._is_long_sent or not self._bucket:
             return
         self._calls[0][0].wait(timeout)
-        with self._computing("encode"):
+        with self._timed_phase("encode"):
             long, errors, means = self._bucket.make_long()
         self._is_long_sent = True
-        self._start(comm, long, Feedback(residual=errors), out=means)
+        self._start_allreduce(comm, long, Feedback(residual=errors), out=means)
 
     def wait(self, timeout: float | None = None) -> None:
         """Waits for all all-reduces, and writes the result and the residual."""
@@ -111,7 +122,7 @@ class LowRankRun:
             work.wait(timeout)
         guesses: list[Any] = [None] * (len(self._ends) - 1)
         if self._bucket:
-            with self._computing("decode"):
+            with self._timed_phase("decode"):
                 found = self._bucket.finish(self._comm.size if self._options["op"] == "sum" else 1)
             for i, guess in zip(self._factored, found, strict=True):
                 guesses[i] = guess
@@ -124,12 +135,12 @@ class LowRankRun:
         self.wait()
         return self._result
 
-    def _start(self, comm: Any, x: Any, feedback: Feedback, **overrides: Any) -> None:
+    def _start_allreduce(self, comm: Any, x: Any, feedback: Feedback, **overrides: Any) -> None:
         options = self._options | {"op": "avg", "codec": FACTOR_CODEC} | overrides
         self._calls.append((comm.allreduce(x, feedback=feedback, wait=False, **options), feedback))
 
     @contextmanager
-    def _computing(self, phase: Phase) -> Iterator[None]:
+    def _timed_phase(self, phase: Phase) -> Iterator[None]:
         with CodecSpan(phase, self._codec, self._comm) as span, plain_arithmetic(self._like):
             yield
         self._seconds[phase] += span.seconds
@@ -152,7 +163,7 @@ def checked_arrays(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any
         check_storage(f"allreduce with PowerSGD on rank {rank}", array)
         is_numpy, kind = isinstance(array, np.ndarray), getattr(array, "dtype", type(array).__name__)
         is_dense = array.flags.c_contiguous if is_numpy else hasattr(array, "data_ptr") and array.is_contiguous()
-        if not is_dense or str(kind).removeprefix("torch.") not in _TYPES:
+        if not is_dense or str(kind).removeprefix("torch.") not in _DTYPES:
             raise InvalidArgument(
                 f"{got} PowerSGD and {kind}, wanted C-contiguous float32, float16 or bfloat16, NumPy's or torch's"
             )

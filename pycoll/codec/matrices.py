@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 
 # Rows are processed in pieces of so many elements. A host's stay in its cache, and a GPU's save kernel launches.
-_HOST_PIECE, _DEVICE_PIECE = 1 << 20, 1 << 23
-_LEAST_ROWS = 256  # Products over fewer rows are slow.
+_HOST_PIECE_ELEMENTS, _DEVICE_PIECE_ELEMENTS = 1 << 20, 1 << 23
+_MIN_ROWS = 256  # Products over fewer rows are slow.
 
 
 def library_of(x: Any) -> Any:
@@ -55,20 +55,20 @@ def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: 
 
 
 def pieces(x: Any, rows: Any = None) -> Iterator[Any]:
-    """Yields indices that together select all rows of `x`, or those listed in `rows`.
+    """Yields row indices that cut `x`, or only its rows listed in `rows`, into pieces that bound temporary memory.
 
-    torch multiplies float32 without a temporary, so that takes one piece, which is None.
+    For a whole float32 torch tensor it yields only None, meaning all rows, since torch needs no temporary for it.
     """
     if rows is None and not isinstance(x, np.ndarray) and x.itemsize == 4:
         yield None
         return
-    step = max((_HOST_PIECE if is_on_host(x) else _DEVICE_PIECE) // x.shape[1], _LEAST_ROWS)
+    step = max((_HOST_PIECE_ELEMENTS if is_on_host(x) else _DEVICE_PIECE_ELEMENTS) // x.shape[1], _MIN_ROWS)
     for begin in range(0, len(x if rows is None else rows), step):
         yield slice(begin, begin + step) if rows is None else rows[begin : begin + step]
 
 
 def put_product(x: Any, rows: Any, a: Any, b: Any, *, adds: bool) -> None:
-    """Stores a @ b in x[rows], or adds it there. rows: None for all. x may be transposed, and have 16 bits."""
+    """Stores a @ b in x[rows], or adds it there. rows: None for all. x may be transposed, or of a 16-bit dtype."""
     if isinstance(x, np.ndarray):
         product = a @ b if x.flags.c_contiguous else (b.T @ a.T).T
     elif (rows is None or isinstance(rows, slice)) and x.dtype == a.dtype:

@@ -25,11 +25,11 @@ NAMES: dict[str, Callable[..., Codec]] = {
     "e5m2": lambda: Fp8("e5m2"),
     "sign": Sign,
     "shared": SharedScale,
-    "topk:RATIO": lambda ratio: TopK(_ratio(ratio)),
-    "topk:RATIO+VALUES": lambda ratio, values: TopK(_ratio(ratio), values=values),
-    "tiles:RATIO": lambda ratio: TileTopK(_ratio(ratio)),
-    "tiles:RATIO+VALUES": lambda ratio, values: TileTopK(_ratio(ratio), values=values),
-    "randomk:RATIO": lambda ratio: RandomK(_ratio(ratio)),
+    "topk:RATIO": lambda ratio: TopK(_parse_ratio(ratio)),
+    "topk:RATIO+VALUES": lambda ratio, values: TopK(_parse_ratio(ratio), values=values),
+    "tiles:RATIO": lambda ratio: TileTopK(_parse_ratio(ratio)),
+    "tiles:RATIO+VALUES": lambda ratio, values: TileTopK(_parse_ratio(ratio), values=values),
+    "randomk:RATIO": lambda ratio: RandomK(_parse_ratio(ratio)),
     "powersgd:RANK": lambda rank: PowerSGD(int(rank)),
     "lowrank:BITS": lambda bits: PowerSGD(bits=float(bits)),
 }
@@ -65,7 +65,7 @@ def parse(text: str) -> Codec | None:
     raise InvalidArgument(f'codec is "{text}", wanted one of {known}')
 
 
-def _ratio(text: str) -> float:
+def _parse_ratio(text: str) -> float:
     if not text.endswith("%"):
         return float(text)
     return float(Decimal(str(float(text[:-1]))) / 100)  # in binary, 0.7 / 100 is not 0.007

@@ -63,12 +63,12 @@ class PowerSGD(Codec):
 
     @property
     def bounds_residual(self) -> bool:  # type: ignore[override]
-        """True with `bits`."""
+        """True if `bits` is set: the residual is then cleared when it grows far larger than the gradient."""
         return self.bits is not None
 
     @property
     def has_encoded_factors(self) -> bool:  # type: ignore[override]
-        """True with `bits`."""
+        """True if `bits` is set: the factors are then quantized instead of sent as float32."""
         return self.bits is not None
 
     @property
@@ -102,7 +102,7 @@ class PowerSGD(Codec):
         """Returns the rank of the factors for this shape, or 0 if the array is not sent as factors."""
         if self.bits is not None:
             return rank_within(self.bits, shape)
-        n, m = _sides(shape)
+        n, m = _matrix_shape(shape)
         return self.rank if len(shape) >= 2 and self.rank * (n + m) < n * m else 0
 
 
@@ -114,7 +114,7 @@ class _Run:
     ) -> None:
         self._codec, self._comm, self._options, self._feedback, self._result = codec, comm, options, feedback, out
         self._seconds = {"encode": 0.0, "wire": 0.0, "decode": 0.0}
-        with self._computing("encode"):
+        with self._timed_phase("encode"):
             self._make_p(x, out)
         self._work = comm.allreduce(self._p, wait=False, **options)
         self._done = False
@@ -125,7 +125,7 @@ class _Run:
             comm.rank, x, out, feedback.residual if feedback else None
         )
         self._library = _library_of(inputs)
-        ends = [0, *itertools.accumulate(map(_count, inputs))]
+        ends = [0, *itertools.accumulate(map(_element_count, inputs))]
         residuals = [
             None if flat_residual is None else flat_residual[begin:end] for begin, end in itertools.pairwise(ends)
         ]
@@ -133,7 +133,11 @@ class _Run:
         # The matrices to factor. With a residual, they are views of it, to which the inputs are added.
         self._matrices: list[Any] = []
         for array, residual in zip(inputs, residuals, strict=True):
-            source = array.reshape(_sides(array.shape)) if residual is None else residual.reshape(_sides(array.shape))
+            source = (
+                array.reshape(_matrix_shape(array.shape))
+                if residual is None
+                else residual.reshape(_matrix_shape(array.shape))
+            )
             if residual is not None:
                 source += array.reshape(source.shape)
             self._matrices.append(source)
@@ -161,28 +165,28 @@ class _Run:
         """Waits for both allreduces, and writes the result and the residual."""
         if self._done:
             return
-        with self._waiting():
+        with self._timed_wait():
             self._work.wait(timeout)
-        with self._computing("encode"):
+        with self._timed_phase("encode"):
             own = self._make_q()
             summed, parts = self._concatenated(own)
-        with self._waiting():
+        with self._timed_wait():
             self._comm.allreduce(summed, **self._options)
         group = traced_groups.get(self._comm)
         wire_bytes = group.last_wire_bytes() if group else 0
-        with self._computing("decode"):
+        with self._timed_phase("decode"):
             self._multiply(own, summed, parts)
-        self._record_report(wire_bytes, _count(summed))
+        self._record_report(wire_bytes, _element_count(summed))
         self._done = True
 
     @contextmanager
-    def _computing(self, phase: Phase) -> Iterator[None]:
+    def _timed_phase(self, phase: Phase) -> Iterator[None]:
         with CodecSpan(phase, self._codec, self._comm) as span:
             yield
         self._seconds[phase] += span.seconds
 
     @contextmanager
-    def _waiting(self) -> Iterator[None]:
+    def _timed_wait(self) -> Iterator[None]:
         begin = time.perf_counter()
         yield
         self._seconds["wire"] += time.perf_counter() - begin
@@ -198,7 +202,11 @@ class _Run:
         ]
 
     def _multiply(self, own: list[Any], summed: Any, parts: list[Any]) -> None:
-        """Writes the results and residuals. own: this rank's factors Q. summed: their reduction. parts: its views."""
+        """Multiplies the factors, and writes the results and residuals.
+
+        own: this rank's factors Q. summed: the all-reduced factors Q in one flat array. parts: a view of `summed` for
+        each factor.
+        """
         # NaNs and infinities are cleared, or they would be sent in every step. All ranks see them in the same sums.
         finite = self._library.finite
         has_nonfinite = not (finite(summed).all() and finite(self._p).all())
@@ -220,16 +228,17 @@ class _Run:
                 matrix[~finite(matrix)] = 0
 
     def _record_report(self, wire_bytes: int, count: int) -> None:
-        """Records the feedback's report. wire_bytes: of the second allreduce, which has `count` elements.
+        """Records this operation's statistics in the Feedback.
 
-        The first one sends as many bytes per element.
+        wire_bytes: the bytes sent by the second allreduce, which has `count` elements. The first allreduce sends as
+        many bytes per element.
         """
         if self._feedback is None:
             return
-        numbers = count + _count(self._p)
+        numbers = count + _element_count(self._p)
         wire_bytes = wire_bytes * numbers // count if count else 0
         seconds = {f"{name}_seconds": spent for name, spent in self._seconds.items()}
-        elements = sum(map(_count, self._matrices))
+        elements = sum(map(_element_count, self._matrices))
         report = {"wire_bytes": wire_bytes, "sent": numbers, "kept": elements, "dense_payloads": 0}
         self._feedback.note({**seconds, **report})
 
@@ -247,8 +256,8 @@ class _Run:
         flat = self._library.join([part.reshape(-1) for part in parts])
         views, begin = [], 0
         for part in parts:
-            views.append(flat[begin : begin + _count(part)].reshape(part.shape))
-            begin += _count(part)
+            views.append(flat[begin : begin + _element_count(part)].reshape(part.shape))
+            begin += _element_count(part)
         return flat, views
 
     def result(self) -> Any:
@@ -259,20 +268,22 @@ class _Run:
 
 def _checked_float32(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
     """Returns the inputs, the outputs and the flat residual. Raises InvalidArgument."""
-    inputs, outputs = ([_as_float32_array(array, rank) for array in _listed(each)] for each in (x, out))
+    inputs, outputs = ([_as_float32_array(array, rank) for array in _as_list(each)] for each in (x, out))
     if [a.shape for a in inputs] != [a.shape for a in outputs]:
         raise InvalidArgument(f"allreduce: rank {rank} got out arrays whose shapes differ from the inputs'")
     if residual is None:
         return inputs, outputs, None
-    flat_residual, count = _as_float32_array(residual, rank).reshape(-1), sum(map(_count, inputs))
-    if _count(flat_residual) != count:
-        raise InvalidArgument(f"allreduce: rank {rank} got a residual of {_count(flat_residual)} elements for {count}")
+    flat_residual, count = _as_float32_array(residual, rank).reshape(-1), sum(map(_element_count, inputs))
+    if _element_count(flat_residual) != count:
+        raise InvalidArgument(
+            f"allreduce: rank {rank} got a residual of {_element_count(flat_residual)} elements for {count}"
+        )
     if _library_of([flat_residual, *inputs]) is not _library_of(inputs):
         raise InvalidArgument(f"allreduce: rank {rank} got a residual on another device than its arrays")
     return inputs, outputs, flat_residual
 
 
-def _listed(x: Any) -> list[Any]:
+def _as_list(x: Any) -> list[Any]:
     return list(x) if isinstance(x, (list, tuple)) else [x]
 
 
@@ -327,11 +338,11 @@ def _as_float32_array(x: Any, rank: int) -> Any:
     return x
 
 
-def _count(x: Any) -> int:
+def _element_count(x: Any) -> int:
     return math.prod(x.shape)
 
 
-def _sides(shape: tuple[int, ...]) -> tuple[int, int]:
+def _matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
     return (shape[0], int(np.prod(shape[1:], dtype=np.int64))) if len(shape) >= 2 else (1, int(np.prod(shape)))
 
 

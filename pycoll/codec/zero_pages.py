@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     import torch
 
 _PAGE_BYTES = 4096
-_LEAST_MAPPED_BYTES = 1 << 20  # Smaller arrays are not worth a mapping of their own.
+_MIN_MAPPED_BYTES = 1 << 20  # Smaller arrays are not worth a mapping of their own.
 
 
 def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
@@ -26,7 +26,7 @@ def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
     np.zeros asks for those, and a single written row would commit a whole one.
     """
     size = count * np.dtype(dtype).itemsize
-    if size < _LEAST_MAPPED_BYTES:
+    if size < _MIN_MAPPED_BYTES:
         return np.zeros(count, dtype)
     try:
         memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
@@ -42,16 +42,16 @@ def torch_zeros(shape: tuple[int, ...], dtype: torch.dtype, device: Any) -> torc
     import torch
 
     size = math.prod(shape) * dtype.itemsize
-    if size < _LEAST_MAPPED_BYTES or not torch.empty(0, device=device).is_cpu:
+    if size < _MIN_MAPPED_BYTES or not torch.empty(0, device=device).is_cpu:
         return torch.zeros(shape, dtype=dtype, device=device)
     return torch.frombuffer(numpy_zeros(size, np.uint8), dtype=dtype).view(shape)
 
 
 def used_parts(array: Any) -> list[Any]:
-    """Returns views that together cover all elements with a bit set."""
+    """Returns views that together cover all nonzero bytes of the array, omitting all-zero pages where possible."""
     if (pages := _used_pages(array)) is None:
         return [array]
-    return [array.reshape(-1)[run] for run in _runs(pages, array.itemsize)]
+    return [array.reshape(-1)[run] for run in _slices_of_pages(pages, array.itemsize)]
 
 
 def clear(array: Any) -> None:
@@ -66,13 +66,13 @@ def assign(target: Any, values: Any) -> None:
     if before is None or after is None:
         target[...] = values
         return
-    for run in _runs(before | after, target.itemsize):
+    for run in _slices_of_pages(before | after, target.itemsize):
         target.reshape(-1)[run] = values.reshape(-1)[run]
 
 
 def _used_pages(array: Any) -> np.ndarray | None:
     """Returns whether each page of the array is nonzero, or None if it is short, not contiguous or on a device."""
-    if array.nbytes < _LEAST_MAPPED_BYTES:
+    if array.nbytes < _MIN_MAPPED_BYTES:
         return None
     if isinstance(array, np.ndarray):
         if not array.flags.c_contiguous:
@@ -88,6 +88,6 @@ def _used_pages(array: Any) -> np.ndarray | None:
     return np.append(raw[:whole].reshape(-1, _PAGE_BYTES).max(axis=1) > 0, raw[whole:].any())
 
 
-def _runs(pages: np.ndarray, itemsize: int) -> list[slice]:
+def _slices_of_pages(pages: np.ndarray, itemsize: int) -> list[slice]:
     edges = np.flatnonzero(np.diff(pages, prepend=False, append=False)) * (_PAGE_BYTES // itemsize)
     return [slice(begin, end) for begin, end in edges.reshape(-1, 2).tolist()]

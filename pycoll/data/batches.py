@@ -22,7 +22,7 @@ from .shards import fractions
 
 @dataclass(frozen=True)
 class Move:
-    """How batches continue after a change of members.
+    """The division of the rest of an epoch among the ranks after a membership change.
 
     uncounted: the samples that each member has taken since gradients were last averaged.
     """
@@ -107,8 +107,10 @@ class Batches:
         return _Pass(cursor, loader)
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts epoch `epoch` from its first batch, unless a position in it has just been loaded. Samples that lost
-        ranks left for later stay due, unless this goes back."""
+        """Starts epoch `epoch` from its first batch, unless a position in it has just been loaded.
+
+        Samples of lost ranks that still have to be repeated are kept, unless this call moves to an earlier position.
+        """
         cursor = self._cursor
         now, done, again = cursor.position()
         if self._is_resuming and epoch == now:
@@ -223,12 +225,12 @@ class Cursor(Follower):
         return self.handed - self.used
 
     def is_ready(self) -> bool:
-        """Whether the epoch has samples left for newcomers' shares of the batches that are prefetched."""
+        """Whether ranks may join now: the epoch must have samples left for their shares of the prefetched batches."""
         _, done, again = self.plan.inside(self.handed)
         return self._epochs.count + len(again) - done >= self.prefetched * len(self.plan.members)
 
     def prepare(self, change: Change) -> tuple[int, Move]:
-        """Returns this rank's new number, and the root's division of the rest of the epoch."""
+        """Returns this rank's number after a membership change, and the root's division of the rest of the epoch."""
         comm, root = change.comm, change.root
         prefetched = int(comm.allreduce(np.array([self.prefetched]), "max")[0])
         self.check_size(comm.size)
@@ -268,8 +270,10 @@ class Cursor(Follower):
 
 
 class _Pass:
-    """An iterator over Batches. Unlike a generator it can go on after its end: a DataLoader asks again for each batch
-    that it delivers, and by then move() may have made the epoch longer."""
+    """An iterator over Batches that, unlike a generator, can yield again after it has raised StopIteration.
+
+    A DataLoader calls next() again for each batch that it delivers, and by then move() may have made the epoch longer.
+    """
 
     def __init__(self, cursor: Cursor, loader: Loader | None) -> None:
         self._cursor, self._loader = cursor, loader

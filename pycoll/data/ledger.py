@@ -1,4 +1,4 @@
-"""Tracks which samples have contributed to an average of gradients. A lost member's other samples are repeated."""
+"""Tracks which samples have contributed to a gradient average, so that a lost member's unused ones are repeated."""
 
 import threading
 import time
@@ -66,19 +66,19 @@ class Ledger:
             del self._earlier[member]
 
     def lose(self, members: Collection[int], used: int) -> None:
-        """Notes that `members` took no part in the step that ended after `used` batches of the latest plan."""
+        """Records that `members` were lost, and missed the step that ended after `used` batches of the latest plan."""
         last = max(self._plans[-1][0] + used - 1, 0)
         for member in members:
             self._counted[member] = min(self._counted.get(member, 0 if self.averages else last), last)
         self.lost.update(members)
 
     def uncounted(self, used: int) -> Shares:
-        """Returns each member's samples that are in no average, after `used` batches of the latest plan."""
+        """Returns each member's samples that no gradient average includes, after `used` batches of the latest plan."""
         known = self._plans[-1][1].members if self.averages else self.lost
         return {member: self._uncounted(member, used) for member in known}
 
     def owed(self, used: int) -> list[int]:
-        """Returns the lost members' samples that are in no average, and so must be repeated."""
+        """Returns the lost members' samples that no gradient average includes, and that must therefore be repeated."""
         return [sample for member in sorted(self.lost) for sample in self._uncounted(member, used)]
 
     def _uncounted(self, member: int, used: int) -> list[int]:

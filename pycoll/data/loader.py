@@ -26,7 +26,10 @@ def loader_of(sampler: object, caller: FrameType, start: Position, member: int) 
 
 
 class Loader:
-    """One iteration of a DataLoader. prefetches: how many batches it takes before it delivers the first."""
+    """Tracks one iteration of a torch DataLoader, and keeps its seeds reproducible when a run resumes.
+
+    prefetches: the number of batches that the loader requests before it delivers the first.
+    """
 
     def __init__(self, loader: Any, start: Position, member: int) -> None:
         import torch

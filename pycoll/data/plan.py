@@ -13,8 +13,11 @@ Shares = dict[int, list[int]]
 
 
 class Position(NamedTuple):
-    """A position in an epoch, which consists of all samples in its order, followed by those in `again`. The first
-    `done` of these have been taken."""
+    """A position in an epoch.
+
+    An epoch consists of all samples in that epoch's order, followed by the samples in `again`, which are repeated.
+    `done` counts the samples of this sequence that have been consumed.
+    """
 
     epoch: int
     done: int
@@ -60,7 +63,7 @@ class Epochs:
 
 
 class Plan:
-    """The batches from `start` to the end of its epoch. It never changes.
+    """An immutable schedule of the batches from `start` to the end of its epoch, and of each member's share of them.
 
     fixed: batches that come first and are divided already, because loaders had prefetched them when the members
     changed. defers: if fewer samples than members are left, they join the next epoch, so that none is repeated.

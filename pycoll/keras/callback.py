@@ -24,11 +24,12 @@ from .optimizer import Wrapper, steps_of, wrapper_of
 
 
 class SyncCallback(keras.callbacks.Callback):
-    """Makes fit() on the ranks' shares end as in one process. Pass it on all ranks, before the other callbacks.
+    """Makes distributed fit() give the result of a single process. Pass it on all ranks, before the other callbacks.
 
-    Before the first epoch, all ranks take rank 0's weights and optimizer state. Gradients count by their batch sizes,
+    Before the first epoch, all ranks take rank 0's weights and optimizer state. Gradients are weighted by batch size,
     and ranks with fewer batches finish each epoch with the others. Metrics are those of all ranks' data, also in
-    evaluate(). Any rank can stop training, and only one writes a file that Keras's callbacks name on several.
+    evaluate(). Any rank can stop training, and if Keras's callbacks on several ranks name the same file, only one rank
+    writes it.
     """
 
     def __init__(self) -> None:
@@ -135,7 +136,7 @@ class SyncCallback(keras.callbacks.Callback):
             self._results = metrics.combine(model, self._comm, may_be_same=False)
 
     def _finish_with_others(self, model: Any) -> int:
-        """Takes idle steps until all ranks have ended the epoch, and returns their number.
+        """Takes zero-gradient steps until all ranks have ended the epoch, and returns the number of such steps.
 
         The steps of several optimizers may come in any order.
         """

@@ -17,7 +17,7 @@ from ..training.state.state_dicts import Entries
 from .gradients import CALLER, GradientMean
 
 VERSION = 1
-_FEEDBACK = "feedback_"  # Keras stores no dicts, so the keys of that entry begin with this.
+_FEEDBACK_PREFIX = "feedback_"  # Keras stores no dicts, so the keys of that entry begin with this.
 State = dict[str, Any]
 
 
@@ -42,7 +42,7 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
     mean.reset.wait()
     state: State = {"version": VERSION, "rank": comm.rank, "ranks": comm.size, "is_common": int(mean.is_common)}
     state |= {"step": mean.store.step, "scale": mean.store.scale or 1.0, "reset_step": mean.reset.step}
-    state |= {f"{_FEEDBACK}{key}": value for key, value in mean.reducer.state_dict(has_scale=False).items()}
+    state |= {f"{_FEEDBACK_PREFIX}{key}": value for key, value in mean.reducer.state_dict(has_scale=False).items()}
     state |= {"choice": CHOICES.index(mean.auto.choice) if mean.auto else 0}
     arrays: dict[str, dict[int, Any]] = {
         "residual": mean.store.save("residuals"),
@@ -62,7 +62,11 @@ def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int])
     sizes: those of the trained variables, or empty if they are not yet known.
     """
     check_version(CALLER, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
-    entry = {key.removeprefix(_FEEDBACK): np.asarray(x).item() for key, x in state.items() if key.startswith(_FEEDBACK)}
+    entry = {
+        key.removeprefix(_FEEDBACK_PREFIX): np.asarray(x).item()
+        for key, x in state.items()
+        if key.startswith(_FEEDBACK_PREFIX)
+    }
     feedback = read_entry(Entries(CALLER, lift_feedback({"feedback": entry}), comm.rank))
     fits = not sizes or list(state["sizes"]) == sizes
     is_own = fits and (state["rank"], state["ranks"]) == (comm.rank, comm.size)

@@ -61,9 +61,9 @@ class ErrorReset:
         return None
 
     def wait(self) -> None:
-        """Waits for the pending exchange, if any.
+        """Waits for the pending exchange, if any, and adds the mean change to the shared weights.
 
-        The rank's next correction replaces what it has sent with the mean.
+        The next correction of this rank's weights then replaces the change that the rank sent with that mean.
         """
         work, self._work = self._work, None
         if work:

@@ -12,19 +12,24 @@ from keras import callbacks
 from ..base.logger import level_of_program
 from ..comm import Communicator
 
-_PATHS = {callbacks.ModelCheckpoint: "filepath", callbacks.CSVLogger: "filename", callbacks.TensorBoard: "log_dir"}
-_PATHS[callbacks.BackupAndRestore] = "backup_dir"
+_PATH_ATTRIBUTES = {
+    callbacks.ModelCheckpoint: "filepath",
+    callbacks.CSVLogger: "filename",
+    callbacks.TensorBoard: "log_dir",
+}
+_PATH_ATTRIBUTES[callbacks.BackupAndRestore] = "backup_dir"
 
 
 def leave_one_writer(comm: Communicator, callback_list: list[Any]) -> None:
-    """Replaces, in the list, each callback whose file a lower rank writes. Collective.
+    """Replaces each callback whose file a lower rank also writes with one that does not write it. Collective.
 
-    Hosts may have different folders under one path, and each then needs its file. Marker files show which are shared.
+    The same path may name different folders on different hosts, and each folder then needs its own file. Temporary
+    marker files show which ranks share a folder.
     """
     paths = {
         i: path if "://" in (path := str(getattr(each, name))) else os.path.realpath(path)
         for i, each in enumerate(callback_list)
-        for kind, name in _PATHS.items()
+        for kind, name in _PATH_ATTRIBUTES.items()
         if isinstance(each, kind)
     }
     gathered = comm.allgather_object((set(paths.values()), secrets.token_hex(8)))
@@ -49,7 +54,7 @@ def leave_one_writer(comm: Communicator, callback_list: list[Any]) -> None:
 
 
 def _without_writing(callback: Any, path: str) -> Any:
-    if type(callback) not in _PATHS:  # A subclass may do more than write, or know which rank it is on.
+    if type(callback) not in _PATH_ATTRIBUTES:  # A subclass may do more than write, or know which rank it is on.
         sentence = f"SyncCallback: {type(callback).__name__} names {path} on several ranks; let only one write it"
         warnings.warn(sentence, RuntimeWarning, level_of_program())
         return callback

@@ -51,7 +51,8 @@ class Join:
     def weight(self, size: int, *, is_overlapped: bool) -> float:
         """Returns the factor for this rank's gradient that makes the ranks' mean that of the whole batch.
 
-        is_overlapped: the step waits for no other rank, as under error reset. It then reads the previous answer.
+        is_overlapped: the step must not wait for other ranks, as under error reset. The factor is then 1, and stop
+        requests are read from the previous step's allreduce.
         """
         self.has_idle_ranks = False
         if self.on_stop is None:

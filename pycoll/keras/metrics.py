@@ -17,7 +17,7 @@ Results = dict[str, tuple[Any, Any]]  # by name: this rank's own value, and that
 def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     """Combines the ranks' metric variables in place, and returns the local and the combined results. Collective.
 
-    may_be_same: equal states count once, since ranks often evaluate on the same data.
+    may_be_same: if all ranks have equal variables, they are not summed, since ranks often evaluate on the same data.
     """
     variables = list({id(x): x for metric in model.metrics for x in metric.variables}.values())
     values = [keras.ops.convert_to_numpy(x) for x in variables]
@@ -59,7 +59,7 @@ def _results(model: Any) -> dict[str, Any]:
 
 
 def merge_logs(comm: Communicator, logs: dict[str, Any], results: Results) -> None:
-    """Puts the combined results into the logs. What is not a metric's result gets the ranks' mean. Collective."""
+    """Puts the combined metric results into the logs, and averages other numeric entries over ranks. Collective."""
     own = {name: keras.ops.convert_to_numpy(x) for name, x in logs.items() if keras.ops.is_tensor(x)}
     own |= {name: x for name, x in logs.items() if isinstance(x, (int, float, np.number, np.ndarray))}
     known = {name for name, x in own.items() if name in results and np.allclose(x, results[name][0], equal_nan=True)}

@@ -215,7 +215,7 @@ class Wrapper:
                 variable.assign_add(correction)
 
         if resets is not None and BACKEND == "jax":  # An assignment would take effect when its branch is traced.
-            weights = self._corrected([variable.value for variable in self.trained], resets)
+            weights = self._corrected_weights([variable.value for variable in self.trained], resets)
             for variable, value in zip(self.trained, weights, strict=True):
                 variable.assign(value)
         elif resets is not None:
@@ -233,7 +233,7 @@ class Wrapper:
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)
         with self._inside_optimizer():
             weights, state = self._original["stateless_apply"](optimizer_variables, means, trainable_variables)
-        return weights if resets is None else self._corrected(weights, resets), state
+        return weights if resets is None else self._corrected_weights(weights, resets), state
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
         """Finalizes the weights and synchronizes the ranks, at the end of fit().
@@ -256,7 +256,10 @@ class Wrapper:
         self.synchronize(var_list, [])
 
     def _average(self, given: dict[int, Any], weights: Sequence[Any], state: Sequence[Any]) -> tuple[list[Any], Any]:
-        """Returns the mean gradients, and a tensor that says whether error reset follows, or None if it never does."""
+        """Returns the mean gradients, and a boolean tensor that says whether this step ends with error reset.
+
+        The second value is None if the optimizer never uses error reset.
+        """
         optimizer, mean = self.optimizer, self._mean
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
@@ -316,7 +319,10 @@ class Wrapper:
         return averaged, resets > 0 if mean.auto or mean.always_resets else None
 
     def _agree_to_skip(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
-        """Returns whether `gradients` overflow on any rank. The same allreduce checks replicas and merges `is_used`."""
+        """Returns whether `gradients` overflow on any rank, in which case all ranks skip the step.
+
+        The same allreduce compares the weights' checksums `sums`, and sets `is_used` where any rank has a gradient.
+        """
         is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checks
         is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.
         if not is_due and is_used is None and gradients is None:
@@ -360,7 +366,7 @@ class Wrapper:
         indices = tf.cast(tf.ensure_shape(indices, (None,)), gradient.indices.dtype)
         return tf.IndexedSlices(rows, indices, gradient.dense_shape)
 
-    def _corrected(self, weights: Sequence[Any], resets: Any) -> Any:
+    def _corrected_weights(self, weights: Sequence[Any], resets: Any) -> Any:
         def corrected() -> list[Any]:
             return [x + correction for x, correction in zip(weights, self._corrections(weights), strict=True)]
 

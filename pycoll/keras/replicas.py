@@ -47,9 +47,10 @@ class Replicas:
 
     @contextmanager
     def explaining(self, what: str) -> Iterator[None]:
-        """Adds `what` this rank was doing to errors of collectives in the block.
+        """Returns a context that adds `what`, a phrase for this rank's activity, to the errors of its collectives.
 
-        After an error, later collectives could pair the wrong steps, so later blocks raise it again.
+        After an error, collectives of different steps could be matched with each other, so every later context raises
+        the same error.
         """
         if self.error:
             raise self.error
@@ -65,11 +66,10 @@ class Replicas:
             raise
 
     def all_evaluate(self) -> bool:
-        """Returns whether all ranks begin an evaluation.
+        """Returns whether all ranks are calling evaluate(), which it tests by a barrier with a short timeout.
 
-        Programs also evaluate on one rank, even after the others' exit.
-
-        A timeout ends a communicator, so the ranks ask on a second one.
+        Programs may evaluate on one rank alone, even after the others have exited. A timeout makes a communicator
+        unusable, so the barrier runs on a separate one.
         """
         seconds = min(_EVALUATION_TIMEOUT, self.comm.timeout / 4)
         try:
@@ -95,7 +95,7 @@ class Replicas:
             self.load(self._pending_state)
 
     def start(self, variables: Sequence[Any]) -> None:
-        """Gives all ranks rank 0's values, unless they resume error reset, in which each has its own."""
+        """Broadcasts rank 0's variables, unless all ranks resume error reset, where each keeps its own values."""
         comm, mean = self.comm, self.mean
         own = mean.store.step, mean.reset.step, self._has_own_state and bool(mean.reset.shared)
         with self.explaining("starting to train"):
@@ -114,10 +114,10 @@ class Replicas:
             mean.auto.restart()
 
     def synchronize(self, trained: Sequence[Any], others: Sequence[Any], state: Sequence[Any], idle_steps: int) -> None:
-        """Averages the statistics among `others`, and whatever the ranks have not yet sent to each other.
+        """Makes the ranks' models equal after an epoch, by averaging `others` and the updates that are still unsent.
 
-        state: the optimizer's variables. idle_steps: the steps that this rank took without a batch, which are not
-        compiled and may round differently.
+        others: the non-trainable variables, such as running statistics. state: the optimizer's variables. idle_steps:
+        the steps that this rank took without a batch, which are not compiled and may round differently.
         """
         mean = self.mean
         for variable in trained[:1]:  # JAX may still be running the last step.

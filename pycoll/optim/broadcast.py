@@ -62,7 +62,7 @@ def on_host(state: Any) -> Any:
 
 
 def group_facts(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> list[tuple[str, str]]:
-    """Returns the layout of the parameter groups, for agreement(): broadcast_state_dict() needs it to be equal.
+    """Describes the parameter groups for a comparison between ranks, since broadcast_state_dict() needs equal groups.
 
     names: each parameter's name, by its id.
     """

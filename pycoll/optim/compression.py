@@ -1,4 +1,4 @@
-"""The public path of Compression, which pickles name."""
+"""Re-exports Compression under this module path, which existing pickles refer to."""
 
 from ..training.gradients.compression import Compression
 

@@ -38,7 +38,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         bucket_bytes: int,
         on_failure: str,
     ) -> dict[str, object]:
-        """Checks and keeps the arguments that both kinds have. Returns what must be the same on all ranks."""
+        """Checks and stores the arguments common to all subclasses. Returns the settings that all ranks must share."""
         caller = type(self).__name__
         check_name(caller, "on_failure", on_failure, ("raise", "continue"))
         self.goes_on = on_failure == "continue"
@@ -214,7 +214,7 @@ class DataParallelOptimizer(OptimizerWrapper):
             await_devices(self._comm)
 
     def _flush(self) -> None:
-        """Applies an update that is delayed, and leaves the communicator free."""
+        """Applies a delayed update, if any, so that no background collective is using the communicator."""
         return
 
     def _barrier(self) -> None:

@@ -345,7 +345,10 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self._raise_pending_loss()
 
     def _restart(self) -> None:
-        """Discards work in flight, so that all ranks begin the next step alike, whatever each has loaded or missed."""
+        """Discards work in flight, so that all ranks begin the next step in the same state.
+
+        Some ranks may have loaded a checkpoint or missed steps.
+        """
         self._strategy.cancel()
         if self._switch:
             self._switch.auto.restart()
@@ -380,7 +383,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     def residuals(self) -> list[torch.Tensor]:
         """Returns this rank's error feedback residuals and their momentum, or those of error reset (not copies).
 
-        A quantizer's are multiplied by the scale of a GradScaler."""
+        With a quantizing codec and a GradScaler, the residuals are multiplied by the loss scale.
+        """
         return self._strategy.residuals()
 
     def _regroup(self, comm: Communicator) -> None:

@@ -19,7 +19,7 @@ from .strategy import Closure, Strategy
 
 
 class ErrorResetStrategy(Strategy):
-    """Drives an ErrorReset, and makes the ranks agree wherever a script decides by its gradients."""
+    """Trains with an ErrorReset, and keeps gradient-based decisions (clipping, overflow) equal on all ranks."""
 
     has_own_state = True
 
@@ -47,7 +47,7 @@ class ErrorResetStrategy(Strategy):
         # All ranks must skip the same steps, and keep the same scale in case "auto" averages gradients again.
         self.reset.use_own_weights()
         gradients = self._parameters.gradients()
-        if self._repeat(lambda comm: share_overflow_(comm, gradients)):
+        if self._run_with_recovery(lambda comm: share_overflow_(comm, gradients)):
             self.reset.use_shared_weights()
 
     def clip(self, clip: Callable[[], torch.Tensor], *, error_if_nonfinite: bool) -> torch.Tensor:
@@ -61,14 +61,14 @@ class ErrorResetStrategy(Strategy):
             own = torch.tensor(torch.nan)  # The other ranks must raise too.
         # A rank without gradients has a norm of another type and device.
         sent = own.to("cpu", torch.float64).reshape(1)
-        norm = self._repeat(lambda comm: comm.allreduce(sent.clone(), op="avg"))[0].to(own)
+        norm = self._run_with_recovery(lambda comm: comm.allreduce(sent.clone(), op="avg"))[0].to(own)
         if error_if_nonfinite and not norm.isfinite():
             raise RuntimeError(
                 f"clip_grad_norm_: rank {self._group.comm.rank} got a gradient norm of {norm}, wanted a finite one"
             )
         return norm
 
-    def _repeat[Result](self, work: Callable[[Communicator], Result]) -> Result:
+    def _run_with_recovery[Result](self, work: Callable[[Communicator], Result]) -> Result:
         """Runs collective work with recovery. A lost rank also interrupts the exchange in flight, which is rewound."""
         return self._group.repeat(lambda: work(self._group.comm), lambda _: self.reset.rewind())
 
@@ -129,7 +129,10 @@ class ErrorResetStrategy(Strategy):
 def read_changes(
     comm: Communicator, trained: list[Named], saved: Sequence[Entries], *, is_wanted: bool
 ) -> list[dict[str, Any]]:
-    """Returns what load() takes from the ranks' entries "pycoll". Changes nothing, and warns of what is dropped."""
+    """Validates the "pycoll" entries of the ranks' saved states, and returns the error reset state for load().
+
+    Changes nothing, and warns about state that is dropped.
+    """
     parts = [each.part("error_reset") for each in saved if "error_reset" in each.state]
     if is_wanted:
         return read_states(comm, trained, parts)

@@ -1,4 +1,4 @@
-"""Lets a pycoll optimizer follow changes of the job's membership."""
+"""Adapts a pycoll optimizer to changes of the job's membership."""
 
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -10,7 +10,10 @@ from ..runtime.membership.follower import Change, Follower
 
 @dataclass(eq=False)
 class OptimizerFollower(Follower):
-    """The follower of an optimizer, which recovers from lost ranks on its own communicator. Only a join moves it."""
+    """Handles membership changes for an optimizer.
+
+    The optimizer recovers from lost ranks by itself, so it is moved to a new communicator only when ranks join.
+    """
 
     comm: Callable[[], Communicator]  # Returns that communicator.
     move: Callable[[Communicator], object]
@@ -22,8 +25,10 @@ class OptimizerFollower(Follower):
             self.move(change.comm)
 
     def survivors(self, members: Collection[int]) -> Communicator | None:
-        """Drops the ranks that the job has lost, and returns the communicator over which the state is divided then.
-        Collective. members: those of the job. Returns None if ranks may disagree on that communicator."""
+        """Removes the job's lost ranks from the optimizer, and returns the optimizer's communicator. Collective.
+
+        members: the job's current members. Returns None if ranks may disagree on that communicator.
+        """
         if not self.in_lockstep:
             return None
         comm = self._current()

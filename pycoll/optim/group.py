@@ -21,9 +21,10 @@ from .wrapper import OptimizerWrapper
 
 
 class Group:
-    """Runs an optimizer's collectives on `comm`, which a loss or a move replaces. A round is one average.
+    """Runs an optimizer's collectives on `comm`, which is replaced when ranks are lost or join.
 
-    recovery: given with on_failure="continue". regroup: the owner's method that moves it to the survivors.
+    A round is one averaging of all gradients. recovery: given with on_failure="continue". regroup: the method that
+    moves the optimizer `owner` to the survivors' communicator.
     """
 
     def __init__(

@@ -44,6 +44,6 @@ class StepRecovery:
         self.averaged_over = comm.members
 
     def end_average(self, comm: Communicator) -> None:
-        """Tells this rank's Batches whose samples the average has."""
+        """Tells this rank's Batches samplers which members' samples the finished average includes."""
         note_average(comm.members[comm.rank], self.averaged_over, self._backward_ns)
         self._backward_ns = None

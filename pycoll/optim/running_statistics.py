@@ -14,8 +14,8 @@ class RunningStatistics:
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         # Asking a module for an attribute would cost more than all the rest.
-        self._places = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
-        self._under_way: tuple[Callable[[], object], torch.Tensor, list[torch.Tensor]] | None = None
+        self._buffer_locations = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
+        self._pending: tuple[Callable[[], object], torch.Tensor, list[torch.Tensor]] | None = None
 
     @staticmethod
     def takes(entry: Entry) -> bool:
@@ -25,19 +25,19 @@ class RunningStatistics:
         return entry.is_shared and entry.is_running and tensor.is_floating_point() and tensor.dim() == 1
 
     def post(self, comm: Communicator) -> None:
-        """Starts the broadcast, which wait() ends. Both are collective, and in order with the communicator's others."""
-        tensors = [tensor for buffers, name in self._places if (tensor := buffers[name]) is not None]
+        """Starts the broadcast, which wait() finishes. Both are collective, and ordered with other calls on `comm`."""
+        tensors = [tensor for buffers, name in self._buffer_locations if (tensor := buffers[name]) is not None]
         if tensors:
             flat = torch.cat(tensors)
             # Within a node, handing the call to another thread would take longer than the call.
             is_near = comm.node_size == comm.size
             finish = partial(comm.broadcast, flat, 0) if is_near else comm.broadcast(flat, 0, wait=False).wait
-            self._under_way = finish, flat, tensors if comm.rank else []
+            self._pending = finish, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
         """Finishes the broadcast that post() has started, if any."""
-        if self._under_way:
-            (finish, flat, tensors), self._under_way = self._under_way, None
+        if self._pending:
+            (finish, flat, tensors), self._pending = self._pending, None
             finish()
             if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
                 parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))

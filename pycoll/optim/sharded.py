@@ -71,9 +71,9 @@ class ShardedOptimizer(DividedOptimizer):
             pycoll.Compression without momentum and clip_norm. The residual is not sharded: it takes 4 bytes on every
             rank for each compressed element. ``"auto"`` chooses among none, int8 and int4, and rounds stochastically
             instead of keeping a residual.
-        weight_codec: compresses the gather after a step, "int8" for example. What travels is the difference to the
-            parameters that all ranks hold, which stay bitwise equal. The owner of a shard keeps what they lack of the
-            exact values, steps these, and sends the rest later.
+        weight_codec: compresses the gather after a step, "int8" for example. It sends the difference to the parameters
+            that all ranks hold, which stay bitwise equal. The owner of a shard keeps the rounding error, steps the
+            exact values, and sends the error later.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -183,9 +183,9 @@ class ShardedOptimizer(DividedOptimizer):
         An unsharded optimizer can load only a :meth:`full_state_dict`. With a codec, the key ``"pycoll"`` holds what
         this rank has not sent yet. On the same ranks, training resumes bit for bit.
         """
-        return self._per_rank({**self._shard_state(), **self._carried_state()})
+        return self._per_rank({**self._shard_state(), **self._codec_state()})
 
-    def _carried_state(self) -> dict[str, Any]:
+    def _codec_state(self) -> dict[str, Any]:
         if not self._codecs:
             return {}
         return {"pycoll": save_carried(self._comm, self._reducer, self._compressed(), self._shards.numbers())}
@@ -213,7 +213,7 @@ class ShardedOptimizer(DividedOptimizer):
                 i, parameter = number[id(entry.parameter)], entry.parameter
                 if i in parts:
                     state[i] = assemble(parts[i], Elements(parameter), 0, parameter.numel())
-        full = {"state": state, "param_groups": copy.deepcopy(self._shards.groups()), **self._carried_state()}
+        full = {"state": state, "param_groups": copy.deepcopy(self._shards.groups()), **self._codec_state()}
         if self._codecs:
             return gather_states(self._comm, full, ["pycoll"], root)
         return full if self._comm.rank == root else None

@@ -36,7 +36,8 @@ class _Contents(NamedTuple):
 class SharedModel:
     """Keeps buffers and frozen layers equal, except those that only some ranks have, or have in another shape.
 
-    shares_statistics: the owner posts `statistics` in each step. Otherwise a rank keeps its own while it trains them.
+    shares_statistics: the optimizer broadcasts the running statistics in each step, through `statistics`. Otherwise
+    each rank keeps its own running statistics during training.
     """
 
     def __init__(self, caller: str, *, shares_statistics: bool = False) -> None:
@@ -51,7 +52,7 @@ class SharedModel:
         self._changing: list[str] = []  # These buffers are broadcast after each step.
         self._running: set[str] = set()  # These are the keys of `statistics`.
         self.statistics = RunningStatistics()
-        self._suspects: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
+        self._differing_frozen: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
         self._is_due = self._is_first = False
 
     def broadcast(
@@ -70,7 +71,7 @@ class SharedModel:
 
     def restart(self) -> None:
         """Treats the next step as the first, as a newcomer does."""
-        self._changing, self._suspects = [], {}
+        self._changing, self._differing_frozen = [], {}
         self._running, self.statistics = set(), RunningStatistics()
         self._is_due = self._is_first = True
 
@@ -90,24 +91,24 @@ class SharedModel:
 
         Raises MismatchError on all ranks if frozen layers differ.
         """
-        if self._suspects:
-            self._check_suspects(repeat)
+        if self._differing_frozen:
+            self._check_differing_frozen(repeat)
         if self._is_due:
-            self._share(repeat, with_statistics=self._shares_statistics)
+            self._broadcast_differing(repeat, with_statistics=self._shares_statistics)
         elif self._changing:
             repeat(lambda comm: self._send(comm, self._changing))
 
     def synchronize(self, repeat: Repeat) -> None:
         """Does what end_step() does, and also broadcasts rank 0's running statistics. Collective."""
         if self._is_due or self._entries:
-            self._share(repeat, with_statistics=True)
-        if self._suspects:
-            self._check_suspects(repeat)
+            self._broadcast_differing(repeat, with_statistics=True)
+        if self._differing_frozen:
+            self._check_differing_frozen(repeat)
 
     def keep_buffers(self) -> None:
         """Copies the buffers that training changes, for kept_buffers()."""
         entries = (entry for key, entry in self._entries.items() if entry.is_running or key in self._changing)
-        self._kept = self._copies(entry for entry in entries if entry.is_shared)
+        self._kept = self._clone_entries(entry for entry in entries if entry.is_shared)
 
     def drop_kept_buffers(self) -> None:
         """Drops the copies of keep_buffers(), because the weights that they belong to were replaced."""
@@ -116,7 +117,7 @@ class SharedModel:
     @contextmanager
     def kept_buffers(self) -> Iterator[None]:
         """Temporarily gives the model the buffers of the last keep_buffers()."""
-        present = self._copies(entry for entry, _ in self._kept)
+        present = self._clone_entries(entry for entry, _ in self._kept)
         for entry, values in self._kept:
             self._write(entry, values)
         try:
@@ -128,10 +129,10 @@ class SharedModel:
     def _with_late_buffers(self) -> dict[str, Entry]:
         return self._entries | late_buffers(self._layers)
 
-    def _copies(self, entries: Iterable[Entry]) -> list[tuple[Entry, torch.Tensor]]:
+    def _clone_entries(self, entries: Iterable[Entry]) -> list[tuple[Entry, torch.Tensor]]:
         return [(entry, memory.clone()) for entry in entries if (memory := self._memory(entry)) is not None]
 
-    def _share(self, repeat: Repeat, *, with_statistics: bool) -> None:
+    def _broadcast_differing(self, repeat: Repeat, *, with_statistics: bool) -> None:
         def work(comm: Communicator) -> Any:
             self._entries = self._with_late_buffers()
             keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first]
@@ -141,7 +142,9 @@ class SharedModel:
 
         own, differing, self._running = repeat(work)
         self.statistics = RunningStatistics(self._entries[key] for key in sorted(self._running))
-        self._suspects |= {key: own[key] for key in differing if self._checks and not self._entries[key].is_shared}
+        self._differing_frozen |= {
+            key: own[key] for key in differing if self._checks and not self._entries[key].is_shared
+        }
         changing = (key for key in differing if self._entries[key].is_shared and not self._entries[key].is_running)
         self._changing = sorted({*self._changing, *changing} & self._entries.keys())
         self._is_due = self._is_first = False
@@ -154,9 +157,12 @@ class SharedModel:
         ]
         return set().union(*comm.allgather_object(trained)) if keys else set()
 
-    def _check_suspects(self, repeat: Repeat) -> None:
-        """Raises for a tensor that some rank still has as it was at the start, and that no rank trains or updates."""
-        suspects, self._suspects = self._suspects, {}
+    def _check_differing_frozen(self, repeat: Repeat) -> None:
+        """Raises MismatchError for a frozen tensor that differed between ranks in the first step. Collective.
+
+        A tensor counts only if some rank still has its initial value, and no rank trains or updates it.
+        """
+        suspects, self._differing_frozen = self._differing_frozen, {}
         tensors = (entry.tensor for key, entry in self._entries.items() if key in suspects)
         optimizers = instances_of(torch.optim.Optimizer, (each for each in tensors if each is not None))
         held = {id(p) for each in optimizers for group in vars(each).get("param_groups", ()) for p in group["params"]}
@@ -185,7 +191,10 @@ class SharedModel:
     def _compare(
         self, comm: Communicator, keys: Iterable[str], *, with_statistics: bool = True
     ) -> tuple[dict[str, _Contents], dict[str, list[_Contents]]]:
-        """Returns this rank's contents, and all ranks' where they differ. Drops the entries that do not match."""
+        """Compares entries between ranks. Returns this rank's digests, and all ranks' digests where they differ.
+
+        Entries that some rank lacks, or has with another dtype or shape, are dropped.
+        """
         own = {key: self._contents(self._entries[key], with_statistics=with_statistics) for key in sorted(keys)}
         if all_equal(comm.allreduce(extremes_of(own), "max")):
             return own, {}

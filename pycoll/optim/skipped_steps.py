@@ -1,6 +1,7 @@
 """Unscales gradients in place of a GradScaler, for optimizers that communicate after local steps.
 
-The scaler would skip step() on a rank that has found an infinity, which would then meet the others in the wrong round.
+The scaler would skip step() on a rank that has found an infinity, and that rank would then synchronize at another step
+than the others.
 """
 
 import torch

@@ -48,7 +48,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def before_unscaling(self) -> None:
-        """Ensures that a GradScaler, which is about to look for overflows, decides alike on all ranks. Collective."""
+        """Ensures that a GradScaler, which is about to look for overflows, finds the same on all ranks. Collective."""
 
     @abstractmethod
     def clip(self, clip: Callable[[], torch.Tensor], *, error_if_nonfinite: bool) -> torch.Tensor:
@@ -72,7 +72,7 @@ class Strategy(ABC):
         """Returns what this rank has not sent yet. The tensors are not copies."""
 
     def flush(self) -> None:
-        """Applies an update that is delayed, and leaves the communicator free. One rank alone may call it."""
+        """Applies a delayed update, if any, so that no background collective is running. Not collective."""
         return
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
@@ -80,15 +80,15 @@ class Strategy(ABC):
         return {}
 
     def load(self, saved: list[dict[str, Any]]) -> None:
-        """Takes this rank's share of the ranks' checked entries."""
+        """Loads this rank's share of the ranks' validated checkpoint entries."""
         return
 
     def broadcast(self, root: int) -> None:
-        """Takes from rank `root` what all ranks must have in common. Collective."""
+        """Broadcasts from rank `root` the strategy's state that must be equal on all ranks. Collective."""
         return
 
     def cancel(self) -> None:
-        """Discards what is under way for the next step, so that all ranks begin it alike."""
+        """Discards work in flight for the next step, so that all ranks begin that step in the same state."""
         return
 
     def close(self) -> None:

@@ -26,7 +26,7 @@ class StrategySwitch:
 
     It keeps the averaging's buckets under error reset, so that a change allocates no symmetric memory.
 
-    The methods that change the choice return the strategy that follows it.
+    The methods that change the choice return the strategy to use from then on.
     """
 
     def __init__(
@@ -39,24 +39,27 @@ class StrategySwitch:
     ) -> None:
         self.auto, self.averaging = auto, averaging
         self._group, self._parameters, self._buckets = group, parameters, buckets
-        self._resetting: ErrorResetStrategy | None = None
+        self._reset_strategy: ErrorResetStrategy | None = None
         group.after_round = buckets.reducer.end_pass  # Error reset marks no pass by itself.
 
     def add(self, trained: list[Named]) -> None:
         """Gives new parameters to both strategies. Collective."""
         self.averaging.add(trained)
-        if self._resetting:
-            self._resetting.add(trained)
+        if self._reset_strategy:
+            self._reset_strategy.add(trained)
 
     @not_traced
     def before_step(self) -> None:
-        """Reports all buckets as starting now under error reset, which waits for its exchange until the round ends."""
-        if self._resetting and (timing := self._buckets.timing):
+        """Under error reset, tells the timer of "auto" that all buckets start now.
+
+        The time until the end of the round then counts as waiting for the exchange.
+        """
+        if self._reset_strategy and (timing := self._buckets.timing):
             for number, bucket in enumerate(self._buckets):
                 timing.note(bucket, number)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
-        """Lets "auto" choose again after the wrapped optimizer's step. Now and then it is collective."""
+        """Lets "auto" choose again after the wrapped optimizer's step. Collective in the steps where it decides."""
         auto, group, before = self.auto, self._group, self.auto.choice
 
         def describe(work: Workload) -> Workload:
@@ -66,8 +69,8 @@ class StrategySwitch:
 
         self._buckets.reducer.adapt(describe, group.repeat)
         if (choice := auto.choice) == before:
-            return self._resetting or self.averaging
-        if (resetting := self._resetting) and not choice.error_reset:
+            return self._reset_strategy or self.averaging
+        if (resetting := self._reset_strategy) and not choice.error_reset:
 
             def equalize_ranks() -> list[torch.Tensor]:
                 broadcast_state_dict(group.comm, optimizer, 0)  # From now on, all ranks must take the same steps.
@@ -82,23 +85,23 @@ class StrategySwitch:
         return read_choice(saved[0]) if saved else None
 
     def resume(self, choice: Choice) -> Strategy:
-        """Takes the choice of a checkpoint. Does not communicate."""
+        """Adopts the choice saved in a checkpoint, and returns its strategy. Does not communicate."""
         strategy = self._switch(choice)
         self.auto.resume(self._group.comm.rank, choice)
         return strategy
 
     def broadcast(self, root: int) -> Strategy:
-        """Takes rank `root`'s choice. Collective."""
+        """Adopts rank `root`'s choice, and returns its strategy. Collective."""
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:
         self._buckets.reducer.use(choice)
-        if self._resetting and not choice.error_reset:
-            self._resetting.close()
-            self._resetting = None
-        elif choice.error_reset and not self._resetting:
-            self._resetting = ErrorResetStrategy(self._group, self._parameters, None)
-            self._resetting.add(self._parameters.trained)
-        if self._resetting:
-            self._resetting.reset.codec = self.auto.at(0)
-        return self._resetting or self.averaging
+        if self._reset_strategy and not choice.error_reset:
+            self._reset_strategy.close()
+            self._reset_strategy = None
+        elif choice.error_reset and not self._reset_strategy:
+            self._reset_strategy = ErrorResetStrategy(self._group, self._parameters, None)
+            self._reset_strategy.add(self._parameters.trained)
+        if self._reset_strategy:
+            self._reset_strategy.reset.codec = self.auto.at(0)
+        return self._reset_strategy or self.averaging

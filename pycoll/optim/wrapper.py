@@ -48,8 +48,10 @@ class OptimizerWrapper(torch.optim.Optimizer):
 
     @not_traced
     def _is_allocation_step(self) -> bool:
-        """Whether this step is the one with a learning rate of 0 by which torch's get_state_dict() and
-        set_state_dict() allocate state. It must neither count nor spend residuals, and not all ranks may take it."""
+        """Whether this is the dummy step (lr=0) by which torch's get_state_dict() and set_state_dict() allocate state.
+
+        Such a step must neither be counted nor consume residuals, and possibly only some ranks take it.
+        """
         optimizer = self.optimizer
         # The rate is looked at first, or an optimizer without state would search the stack in every step.
         if optimizer.state or any(isinstance(lr := g.get("lr"), float) and lr for g in optimizer.param_groups):

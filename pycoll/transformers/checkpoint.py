@@ -23,7 +23,7 @@ from ..training.state.checkpoint import warn_of_loss
 from ..training.state.state_dicts import VERSION, Entries
 from .replica import Replica
 
-_RESUME = "resume_from_checkpoint"
+_CALLER = "resume_from_checkpoint"
 _TORCH_KEYS = ("state", "param_groups")  # what torch's optimizers save
 
 
@@ -53,11 +53,11 @@ def save(folder: Path, replica: Replica, scheduler: Any) -> None:
 def load(folder: Path, replica: Replica, scheduler: Any) -> None:
     """Loads what save() or a plain Trainer has written. If one rank fails, all raise. Collective."""
     optimizer = replica.optimizer
-    with agreement(replica.comm, _RESUME) as facts:
+    with agreement(replica.comm, _CALLER) as facts:
         saved, is_whole = _read_ranks(folder, replica)
         facts["the optimizer that saved the checkpoint"] = kind = saved[0].get("kind") if saved else None
     are_whole = all(replica.comm.allgather_object(is_whole))
-    with agreement(replica.comm, _RESUME):
+    with agreement(replica.comm, _CALLER):
         if kind != type(optimizer).__name__:
             _load_plain(folder, replica, f"the state of a {kind}" if kind else "no state of pycoll's")
         elif are_whole or not isinstance(optimizer, ShardedOptimizer):
@@ -108,7 +108,7 @@ def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
     for rank in found or existing[:1] or wanted:
         # Of other ranks' files only residuals, or parts of shards, are needed.
         state = _read(_rank_path(folder, rank, ranks), replica, mmap=rank != comm.rank % ranks)
-        saved.append(Entries(_RESUME, lift_trainer(state), comm.rank).versioned())
+        saved.append(Entries(_CALLER, lift_trainer(state), comm.rank).versioned())
     if isinstance(replica.optimizer, LocalOptimizer) and len(found) < len(wanted):
         lack = f"lacks some ranks' files in {folder}, so their steps since the last synchronization are lost"
         warn_of_loss(type(replica.optimizer).__name__, comm.rank, lack)
@@ -134,4 +134,4 @@ def _read(path: Path, replica: Replica, *, mmap: bool = False) -> Any:
     except Exception as error:  # A damaged file raises many kinds.
         cause = "no such file" if isinstance(error, FileNotFoundError) else f"a {type(error).__name__} while reading it"
         cause += f": {error}" if type(error) is ValueError else ""
-        raise InvalidArgument(f"{_RESUME}: rank {replica.comm.rank} wanted the state in {path}, got {cause}") from error
+        raise InvalidArgument(f"{_CALLER}: rank {replica.comm.rank} wanted the state in {path}, got {cause}") from error

@@ -99,7 +99,7 @@ class Replica:
         self.order_launches()
         self._broadcast_buffers()
         if self._may_diverge and progress.global_step >= progress.max_steps:
-            # A run that resumes with more steps goes on within the round, as one that had them from the start.
+            # A run that resumes with more steps continues the round, like one that had them from the start.
             if self.args.save_strategy != "no" and not self.args.save_only_model:
                 state = self.optimizer.state_dict()
                 state["pycoll"] = copy.deepcopy(state["pycoll"])  # The inner optimizer's part does not change.
@@ -175,9 +175,9 @@ class Replica:
                 self.load_parameters(self._mean_parameters())
 
     def _mean_parameters(self) -> dict[str, torch.Tensor]:
-        """Returns the ranks' mean parameters.
+        """Returns the mean of the parameters over ranks.
 
-        A schedule-free optimizer's eval() moves them by each rank's own state.
+        They differ after a schedule-free optimizer's eval(), which moves them according to each rank's own state.
         """
         means = {name: p.clone(memory_format=torch.contiguous_format) for name, p in self._parameters().items()}
         for dtype in dict.fromkeys(mean.dtype for mean in means.values()):
@@ -200,7 +200,8 @@ def _set_mode(optimizer: Any, mode: str) -> None:
 def _eval_mode(optimizer: Any) -> Iterator[None]:
     """Puts a schedule-free optimizer in eval mode inside the block.
 
-    Trainer would call train() only in the next step, and so on other parameters than eval() has changed.
+    It calls train() on exit. Trainer would do so only in the next step, when the model no longer holds the parameters
+    that eval() changed.
     """
     _set_mode(optimizer, "eval")
     try:

@@ -115,7 +115,7 @@ def _check(trainer: Any, optimizer: object, options: dict[str, Any]) -> None:
 class _Overrides(transformers.Trainer):
     """The Trainer methods that pycoll overrides.
 
-    It precedes the Trainer's class, so a subclass's methods run inside.
+    It comes before the user's Trainer class in the MRO, so its methods wrap those of a Trainer subclass too.
     """
 
     _pycoll: Replica

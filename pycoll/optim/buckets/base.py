@@ -114,14 +114,17 @@ class BucketBase:
         return self._comm.size > 1
 
     def receive(self, entry: Entry) -> None:
-        """Takes this round's gradient of one entry."""
+        """Copies one entry's gradient into the bucket, and marks the entry as ready for this round."""
         entry.fill()
         entry.ready = True
         self.waiting -= 1
         self.note()
 
     def take_over(self, entry: Entry) -> None:
-        """Moves a gradient here from a bucket that is being replaced. References to it follow to the new memory."""
+        """Moves a gradient here from a bucket that is being replaced.
+
+        The old gradient tensor is pointed at the new memory, so the script's references to it stay valid.
+        """
         old = entry.parameter.grad
         if old is not None and (old.dtype, old.device) == (entry.view.dtype, entry.view.device):
             entry.fill()
@@ -141,7 +144,10 @@ class BucketBase:
                 raise self.changed()
 
     def _is_replaced(self, entry: Entry) -> bool:
-        """Whether the optimizer would step with another tensor than the mean. None and zeros only cancel a step."""
+        """Whether the script has replaced the entry's gradient, so that the optimizer would not step with the mean.
+
+        None and all zeros do not count, since they only cancel a step.
+        """
         grad = entry.parameter.grad
         return grad is not None and (grad.is_sparse or grad.data_ptr() != self._address_of(entry)) and bool(grad.any())
 
@@ -178,10 +184,10 @@ class BucketBase:
     # For rounds that are repeated.
 
     def hold(self, entry: Entry) -> None:
-        """Keeps a reference to the tensor that a gradient arrived in, which saves keep() a copy. It precedes receive().
+        """Keeps a reference to the tensor that a gradient arrived in, so that keep() need not copy the gradient.
 
-        Each tensor stays until the next replaces it: freeing all at once would return their pages to the system in
-        every step.
+        Call it before receive(). Each tensor is kept until the next round's replaces it: freeing all at once would
+        return their pages to the system in every step.
         """
         grad = entry.parameter.grad
         if grad is not None and grad is not entry.view and not grad.is_sparse:

@@ -43,12 +43,12 @@ class BucketBuilder:
     def add(self) -> None:
         """Rebuilds the buckets to include newly added parameters. Collective."""
         self.order.add()
-        self._repeat(self._build)
+        self._run_with_recovery(self._build)
 
     # A round.
 
     def begin_round(self) -> None:
-        """Applies a loaded checkpoint and the choice of "auto" to the buckets, unless a round is under way."""
+        """Applies a loaded checkpoint and the choice of "auto" to the buckets, unless a round has started."""
         if self._queue.is_started:
             return
         self._apply_loaded()
@@ -61,17 +61,17 @@ class BucketBuilder:
     def before_launching(self) -> None:
         """Rebuilds stale buckets, at a point where the round may block. Collective."""
         if self.is_stale:
-            self._repeat(self.agree)
+            self._run_with_recovery(self.agree)
         if self.codec and not self.active:
             self.codec.count_dense_round()
 
     def end_round(self) -> None:
         """Rebuilds the buckets in the order of this round's gradients, if that starts them earlier. Collective."""
         if self.order.end_round(self.active.plan if self.active else self._plan_dense):
-            self._repeat(self._build)
+            self._run_with_recovery(self._build)
 
     def after_choice(self) -> None:
-        """Prepares what a new choice of "auto" needs, between two rounds. Collective."""
+        """Opens a second communicator if the codec that "auto" has just chosen benefits from one. Collective."""
         if self.codec:
             self.codec.open_overlap(self._group.comm)
 
@@ -79,7 +79,7 @@ class BucketBuilder:
 
     @property
     def changes_results(self) -> bool:
-        """Whether results may depend on the buckets. A plain sum of two ranks has only one order."""
+        """Whether results may depend on the bucket layout, as they do with a codec or on more than two ranks."""
         return bool(self.codec) or self._group.comm.size > 2
 
     def broadcast(self, root: int) -> None:
@@ -91,7 +91,7 @@ class BucketBuilder:
             sizes.use(least)
 
     def agree(self) -> None:
-        """Gives all ranks the buckets that rank 0 wants, while none is launched. Collective."""
+        """Makes all ranks adopt rank 0's bucket order and size. No bucket may be in flight. Collective."""
         self.broadcast(0)
         self._apply_loaded()
         if self._group.comm.allreduce(np.array([self.is_stale], np.uint8), "max")[0]:
@@ -125,7 +125,7 @@ class BucketBuilder:
         self._queue.replace_with_gradients(buckets)
         self._built_layout, self.is_stale = self._wanted_layout(), False
 
-    def _repeat(self, work: Callable[[], None]) -> None:
+    def _run_with_recovery(self, work: Callable[[], None]) -> None:
         """Runs `work`, and restores the old buckets if a rank is lost, because the survivors must all move the same
         buckets before they build again."""
         buckets = list(self._queue)

@@ -1,4 +1,4 @@
-"""The buckets of a DistributedOptimizer with a codec: which parameters each takes, and what they save."""
+"""The buckets of a DistributedOptimizer with a codec: which parameters go into each, and their checkpoint state."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +23,7 @@ from .sizes import BucketSizes
 class CodecBuckets:
     """Builds the buckets for a reducer with a codec, and saves and loads their state.
 
-    Construction is collective. continues: rounds may have to be repeated.
+    Construction is collective. continues: on_failure="continue", so a round may be repeated after a rank is lost.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class CodecBuckets:
         self.least = self.sizes.least
 
     def plan(self, named: list[Named]) -> list[list[Named]]:
-        """Returns the members of each bucket."""
+        """Returns the named parameters of each bucket."""
         takes, size, dense_size = self.compression.takes, self.sizes.of(named, self.least), self.sizes.dense(named)
         planned = plan(named, lambda p: size if takes(p) else dense_size, lambda p: (p.dtype, takes(p)))
         if self._reports_last:
@@ -59,10 +59,10 @@ class CodecBuckets:
         return planned
 
     def build(self, comm: Communicator, named: list[Named]) -> list[DenseBucket | CompressedBucket]:
-        """Returns new buckets for all parameters, which keep what the old ones carry from step to step. Collective."""
+        """Returns new buckets for all parameters, which inherit the old buckets' residuals and step. Collective."""
         planned = self.plan(named)
         dense = self._make_dense(comm, planned)  # A loss may interrupt it, so nothing has changed yet.
-        step, seen = max((view.step for view in self.store.views), default=0), self._seen()
+        step, seen = max((view.step for view in self.store.views), default=0), self._used_names()
         for view in list(self.store.views):
             self.store.retire(view)
         buckets = [dense.get(i) or CompressedBucket(comm, members, self.reducer) for i, members in enumerate(planned)]
@@ -90,7 +90,7 @@ class CodecBuckets:
     def _make_dense(self, comm: Communicator, planned: list[list[Named]]) -> dict[int, DenseBucket]:
         """Returns the dense buckets by their index in the plan.
 
-        One of them reports which compressed parameters are absent.
+        One of them also carries flags that say which compressed parameters are frozen or have no gradient.
         """
         takes, momentum, store = self.compression.takes, self.compression.momentum, self.store
         unwatched = [parameter for members in planned for _, parameter in members if takes(parameter)]
@@ -130,7 +130,10 @@ class CodecBuckets:
 
     @contextmanager
     def around_average(self) -> Iterator[None]:
-        """Clips before and after the wait for all buckets, and hands out the means of gradients this rank lacked."""
+        """Returns a context for the wait for all buckets, which clips the gradients before or after it if required.
+
+        On exit, compressed parameters that have a gradient only on other ranks get the mean as their gradient.
+        """
         self._clip("before")
         yield
         if self._used:
@@ -138,12 +141,15 @@ class CodecBuckets:
         self._clip("after")
 
     def launch(self) -> None:
-        """Starts to ask which compressed parameters have a gradient on some rank, after the last bucket's launch."""
+        """Starts the all-reduce that finds which compressed parameters have a gradient on some rank.
+
+        Call it after the last bucket's launch.
+        """
         if self._used:
             self._used.launch()
 
     def wait(self) -> None:
-        """Waits for the answer that launch() has asked for."""
+        """Waits for the all-reduce that launch() has started."""
         if self._used:
             self._used.wait()
 
@@ -162,17 +168,17 @@ class CodecBuckets:
         """Returns the codec's entries for a checkpoint. is_common: only what is the same on all ranks."""
         names = self._names()
         state = common_feedback(comm, self.store, names) if is_common else save_feedback(comm, self.reducer, names)
-        return {**state, "seen": self._seen(), "feedback": self.reducer.state_dict(), **self.sizes.state_dict()}
+        return {**state, "seen": self._used_names(), "feedback": self.reducer.state_dict(), **self.sizes.state_dict()}
 
     def read(self, comm: Communicator, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Checks an optimizer's states, and returns what load() takes. Changes nothing."""
+        """Validates the ranks' saved optimizer states, and returns the argument for load(). Changes nothing."""
         saved = read_feedback(comm, self.store, self._names(), states)
         for state in saved:
             self.sizes.check(comm.rank, state)
         return saved
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
-        """Takes this rank's share of the residuals."""
+        """Loads this rank's share of the saved residuals, and the saved bucket size."""
         load_feedback(comm, self.reducer, self._names(), saved)
         if saved:
             self.sizes.load(saved[0])
@@ -180,7 +186,7 @@ class CodecBuckets:
             self._used.note({name for state in saved for name in state["seen"]})
 
     def broadcast(self, comm: Communicator, root: int) -> None:
-        """Takes from rank `root` what all ranks must have in common. Collective."""
+        """Broadcasts rank `root`'s dense velocities, step counters and rotations. Collective."""
         broadcast_tensors(comm, self.store.dense_velocities.values(), root)
         for view in self.store.views:
             step = torch.tensor([view.step])
@@ -209,7 +215,7 @@ class CodecBuckets:
     def _names(self) -> dict[Any, str]:
         return {parameter: name for name, parameter in self._parameters.trained}
 
-    def _seen(self) -> list[str]:
+    def _used_names(self) -> list[str]:
         return self._used.seen() if self._used else []
 
 

@@ -45,7 +45,7 @@ class CompressedBucket(BucketBase):
             self._state.move(None if is_idle else self._memory.device)
 
     def launch(self, reducer: Reducer) -> None:
-        """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
+        """Starts averaging. A parameter whose hook has not fired contributes its current gradient, or zeros."""
         if self.waiting:
             for entry in self.entries:
                 if not entry.ready:
@@ -120,9 +120,10 @@ class CompressedBucket(BucketBase):
 class UsedParameters:
     """Finds out which parameters of compressed buckets have a gradient on some rank, by an uncompressed message.
 
-    One that has had a gradient goes on receiving its residual, unless is_absent() is true on all ranks. `carriers` are
-    dense buckets that report this, which saves a message in every step. Without them that message goes on `duplicate`,
-    where it travels beside the gradients instead of costing a round trip after them.
+    A parameter that has once had a gradient keeps being updated from its residual, unless is_absent() is true for it on
+    all ranks. `carriers` are dense buckets that carry the is_absent() flags, which saves a message in every step.
+    Without carriers, the flags are sent on the communicator `duplicate`, concurrently with the gradients, instead of
+    costing a round trip after them.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class UsedParameters:
         return [entry.name for entry, seen in zip(self._entries, self._seen, strict=True) if seen]
 
     def save(self) -> Callable[[], None]:
-        """Returns a function that undoes what operations change from now on."""
+        """Saves which parameters have had a gradient, and returns a function that restores this state."""
         seen, all_present = self._seen.copy(), self._all_present
 
         def restore() -> None:
@@ -186,7 +187,7 @@ class UsedParameters:
         self._comm, self._all_present = comm, False
 
     def finish(self) -> None:
-        """Hands the mean to parameters that have no gradient here but have one elsewhere."""
+        """Sets the gradient of each parameter that has one only on other ranks to the mean."""
         if self._work:
             self._work.wait()
             self._work = None

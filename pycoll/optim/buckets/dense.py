@@ -19,7 +19,7 @@ ALIGNMENT = 64  # In bytes. Each gradient starts on its own cache line.
 class DenseBucket(BucketBase):
     """One symmetric buffer for the gradients of parameters of one dtype, on their device.
 
-    Behind the gradients lies one element a parameter: 1 where this rank has a gradient, 0 where not. It is averaged
+    The gradients are followed by one flag per parameter: 1 where this rank has a gradient, 0 where not. It is averaged
     with them, so that ranks learn without another message which parameters got a gradient nowhere. Those keep
     ``grad=None``, and the optimizer skips them as it would in a single process.
 
@@ -78,7 +78,7 @@ class DenseBucket(BucketBase):
         self.note()
 
     def launch(self, reducer: Reducer) -> None:
-        """Starts averaging. Gradients that have not come are taken as they are now: zeros where there is none."""
+        """Starts averaging. A parameter whose hook has not fired contributes its current gradient, or zeros."""
         self._present.fill_(1)
         if self.waiting:
             for i, entry in enumerate(self.entries):
@@ -90,7 +90,7 @@ class DenseBucket(BucketBase):
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
-        """Waits for the average and hands it to parameters that had no gradient here but had one elsewhere."""
+        """Waits for the average, and sets it as the gradient of parameters that had one only on other ranks."""
         lacked = self.waiting
         super().finish()
         if lacked:
@@ -147,7 +147,7 @@ class InPlaceBucket(DenseBucket):
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
-        """Waits for the average, and hands it to a parameter that had a gradient elsewhere only."""
+        """Waits for the average, and sets it as the parameter's gradient if only other ranks had one."""
         self._used_work.wait()
         BucketBase.finish(self)
         entry = self.entries[0]
@@ -179,7 +179,10 @@ def dense_bucket(
     *,
     continues: bool,
 ) -> DenseBucket:
-    """Returns the kind of dense bucket that suits these parameters. continues: rounds may have to be repeated."""
+    """Returns the kind of dense bucket that suits these parameters.
+
+    continues: a round may be repeated after a rank is lost.
+    """
     if InPlaceBucket.suits(named) and not continues and not momentum:
         return InPlaceBucket(comm, *named[0])
     return DenseBucket(comm, named, momentum, velocities, watched, is_absent)

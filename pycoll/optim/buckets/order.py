@@ -1,7 +1,7 @@
-"""The order in which backward passes produce gradients, which all ranks agree on and their buckets follow.
+"""The order in which backward passes produce gradients, which all ranks agree on and arrange their buckets by.
 
-Now and then the ranks compare the order of one round, in a message of 8 bytes a parameter beside the gradients. The
-result depends on no clock, so a run that resumes from the saved entry changes its buckets in the same steps.
+Periodically the ranks compare the order of one round, in an extra message of 8 bytes per parameter. The result depends
+on no clock, so a run that resumes from the saved entry changes its buckets in the same steps.
 
 The first order is the reverse of the optimizer's parameters, and add_param_group() restarts the count of rounds. With a
 codec, or on more than two ranks, results depend on the order, so state dicts store it. A step that resumes with another
@@ -65,7 +65,7 @@ class BucketOrder:
         self.state, self._loaded = self.state.extended(count), self._loaded and self._loaded.extended(count)
 
     def named(self) -> list[Named]:
-        """Returns the trained parameters, as plan() takes them."""
+        """Returns the trained parameters in the reverse of the agreed gradient order, which is what plan() expects."""
         return [self._parameters.trained[i] for i in self.state.forward]
 
     # A round. A repeated one calls post() and wait() again.
@@ -116,7 +116,7 @@ class BucketOrder:
         return self._loaded or self.state
 
     def load(self, state: OrderState) -> None:
-        """Stores a state for take_loaded() to apply, since a round may be under way."""
+        """Stores a state for take_loaded() to apply later, since a round may be in progress."""
         self._loaded = state
 
     def take_loaded(self) -> None:
@@ -132,7 +132,10 @@ class BucketOrder:
         return {"version": VERSION, "rounds": rounds, "parameters": numbers, "changes": [changes[i] for i in kept]}
 
     def read(self, entry: Entries) -> OrderState:
-        """Returns what load() takes. Raises InvalidArgument if it is damaged, or if a later release has written it."""
+        """Validates a checkpoint's entry, and returns the state to pass to load().
+
+        Raises InvalidArgument if the entry is damaged, or if a later release has written it.
+        """
         named, trained = self._parameters.named(), self._parameters.trained
         numbers = entry.versioned(VERSION).wholes("parameters", 1 << 63)
         counts = entry.wholes("changes", _MAX_CHANGES + 1)

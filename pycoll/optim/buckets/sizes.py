@@ -23,7 +23,7 @@ class BucketSizes:
     """
 
     def __init__(self, comm: Communicator, given: int, codec: Codec, *, is_cpu: bool, continues: bool) -> None:
-        self._given, self._is_auto, self._is_cpu = int(given), isinstance(codec, AutoCodec), is_cpu
+        self._requested_bytes, self._is_auto, self._is_cpu = int(given), isinstance(codec, AutoCodec), is_cpu
         link = link_speed(comm) if is_networked(comm) else None
         # A rank that joins later must arrive at the same buckets, and may have begun on another link.
         self._latency = link.round_trip / 2 if link and not continues else 0.0
@@ -37,7 +37,7 @@ class BucketSizes:
     def of(self, trained: Sequence[Named], least: int | None) -> int:
         """Returns the size in bytes of compressed buckets for these parameters.
 
-        least: a value that `self.least` has had.
+        least: the minimum size, a current or earlier value of `self.least`. None gives the size of dense buckets.
         """
         if least is None:
             return self.dense(trained)
@@ -45,7 +45,11 @@ class BucketSizes:
 
     def dense(self, trained: Sequence[Named]) -> int:
         """Returns the size in bytes of dense buckets for these parameters."""
-        return auto_bytes(_bytes_of(trained), self._latency, self._given) if self._is_auto else self._given
+        return (
+            auto_bytes(_bytes_of(trained), self._latency, self._requested_bytes)
+            if self._is_auto
+            else self._requested_bytes
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the checkpoint's entry KEY, if one is needed."""
@@ -63,7 +67,7 @@ class BucketSizes:
             self.use(int(state[KEY]["least"]))
 
     def use(self, least: int | None) -> None:
-        """Adopts the minimum size of a checkpoint or of another rank. A size that the script gives wins."""
+        """Adopts the minimum size of a checkpoint or of another rank, unless the script has set bucket_bytes."""
         self.least = least if self._is_tunable else None
 
 

@@ -9,7 +9,7 @@ from .base import BucketBase
 
 
 class BucketTiming:
-    """Describes each bucket once, and tells the reducer of it in every round."""
+    """Reports each bucket's contents and timing to the reducer in every round. The contents are computed only once."""
 
     def __init__(self, reducer: Reducer) -> None:
         self._reducer = reducer

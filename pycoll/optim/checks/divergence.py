@@ -16,10 +16,11 @@ from ...training.state.checksums import INTERVAL, Checksums
 class OptionWatch:
     """Compares the options of parameter groups over ranks, in 32 bytes that are sent beside the regular traffic.
 
-    A scheduler that follows each rank's own loss changes them on one rank alone, and no other collective would tell.
+    A scheduler driven by each rank's own loss changes options on one rank alone, which no other collective would
+    detect.
 
-    caller: the optimizer's class, for messages. checksums: those of the weights. They go into the same hash, and are
-    flagged if that differs.
+    caller: the optimizer's class, for messages. checksums: the weights' checksums, which are hashed with the options.
+    If the hashes differ but the options do not, `checksums.may_differ` is set.
     """
 
     def __init__(
@@ -38,9 +39,9 @@ class OptionWatch:
             self.post(own)
 
     def post(self, own: Collection[str] = ()) -> None:
-        """Starts to compare the options as they are now. Collective, and in order with the communicator's others.
+        """Starts to compare the current options between ranks. Collective; all ranks must call it at the same point.
 
-        own: names of options that each rank may have its own of.
+        own: the names of options that may differ between ranks.
         """
         self.wait()
         self._flags = np.array(self._own_flags(), np.int64)

@@ -17,8 +17,11 @@ from ...runtime.torch_internals.fsdp import sharded_shapes
 
 
 class FirstPass:
-    """Looks for wrappers of the model at the first gradient, or at a first step that no gradient came before; and
-    again at the first gradient after a new DistributedDataParallel has run the model."""
+    """Checks whether the model is wrapped in DistributedDataParallel or fully_shard, once training starts.
+
+    The check runs at the first gradient, or at the first step if no gradient precedes it. It runs again at the first
+    gradient after a new DistributedDataParallel has run the model.
+    """
 
     def __init__(self, wrapper: torch.optim.Optimizer, optimizer: torch.optim.Optimizer) -> None:
         parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -102,7 +105,10 @@ def _members_of(wrapper: torch.optim.Optimizer) -> list[int]:
 
 
 def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> bool:
-    """Raises InvalidArgument if DDP spoils the gradients. Returns whether it has warned of wasted traffic."""
+    """Raises InvalidArgument if DDP would overwrite the gradients that `wrapper` averages.
+
+    Warns if DDP only wastes traffic, and returns whether it has warned.
+    """
     members = _members_of(wrapper)
     if not members:
         return False
@@ -119,7 +125,7 @@ def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -
         begin = f"{caller}: the model is in DistributedDataParallel, which"
         if vars(wrapper).get("_buckets"):
             raise InvalidArgument(f"{begin} overwrites the gradients that {caller} averages; {advice}")
-        if len(members) > 1 and ranks.issuperset(members):  # Islands of DDP that meet now and then are a good use.
+        if len(members) > 1 and ranks.issuperset(members):  # DDP within each subgroup of ranks is a valid use.
             harm = f"averages all gradients over the same ranks in every step, so {caller} saves no traffic"
             warnings.warn(f"{begin} {harm}; {advice}", UserWarning, stacklevel=2)
             return True

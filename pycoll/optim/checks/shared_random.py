@@ -1,7 +1,7 @@
 """Keeps replicas equal under an optimizer that draws random numbers.
 
-The global generators are only read, because other threads draw from them too. If a step may have drawn, the ranks
-compare their results, and take rank 0's if they differ.
+The global generators are only read, because other threads draw from them too. If a step may have drawn random numbers,
+the ranks compare their results, and take rank 0's if they differ.
 
 A step that draws nothing costs a 4-byte all-reduce in the background, and with on_failure="continue" two barriers. A
 comparison waits for a GPU. Steps with a closure, and optimizers with `own_options`, are not compared.
@@ -25,7 +25,7 @@ from ..buckets import Named
 
 
 class SharedRandom:
-    """Compares the ranks' results after a step in which the optimizer may have drawn."""
+    """Compares the ranks' results after a step in which the optimizer may have drawn random numbers."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer

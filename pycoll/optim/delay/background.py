@@ -26,7 +26,10 @@ from .estimate import MeanEstimate
 
 
 class CopiedParameters(ParameterSet):
-    """Copies of another set's trained parameters. They get the means, while the originals get new gradients."""
+    """Copies of the trained parameters of a ParameterSet.
+
+    The copies receive the averaged gradients, while the originals receive the next step's gradients.
+    """
 
     def __init__(self, originals: ParameterSet) -> None:
         super().__init__(originals.optimizer, None)
@@ -63,7 +66,7 @@ class BackgroundAveraging(GradientAveraging):
         self._stream: Any = None
 
     def adapt(self) -> None:
-        """Lets "auto" choose the codec of the next exchange. Now and then it is collective."""
+        """Lets "auto" choose the codec of the next exchange. Collective in the steps where it decides."""
         if self._reducer.auto:
             self._reducer.adapt(self.describe)
             self._builder.after_choice()
@@ -100,7 +103,8 @@ class BackgroundAveraging(GradientAveraging):
     def wait(self, *, is_due: bool = False) -> None:
         """Waits until the copies' gradients are averaged, and re-raises the exchange's error once.
 
-        is_due: the next step needs them. "auto" leaves other waits out, since those hide nothing under any codec.
+        is_due: the next step needs the means now. "auto" times only these waits, since other waits overlap no
+        computation under any codec.
         """
         if self._future is None:
             return

@@ -1,4 +1,4 @@
-"""A rank's estimate of the mean that is still under way, with which it takes the trial step."""
+"""Estimates the mean gradient while its all-reduce is still running. The trial step uses this estimate."""
 
 from collections.abc import Mapping
 from typing import Any

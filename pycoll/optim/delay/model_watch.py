@@ -21,7 +21,7 @@ class ModelWatch(ForwardWatch):
     def __init__(self, weights: TrialWeights, on_read: Callable[[], None]) -> None:
         super().__init__(self._begin_pass)
         self._weights, self._on_read = weights, weakref.WeakMethod(on_read)
-        self._state_hook, self._output_hook = as_hook(self._read), as_hook(self._watch_output)
+        self._state_hook, self._output_hook = as_hook(self._notify_read), as_hook(self._watch_output)
         self._called: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()  # These have the hook for their output.
         self.has_seen_pass = False  # in this step
         #: A pass has begun with the trial weights, and no backward pass has reached it.
@@ -29,7 +29,7 @@ class ModelWatch(ForwardWatch):
         self._is_first_output = False
 
     def end_passes(self) -> None:
-        """Restores the shared weights in the model, and waits for the next forward pass."""
+        """Restores the shared weights in the model, and installs the hooks for the next forward pass."""
         for module in self._called:
             remove_hook(module._forward_hooks, self._output_hook)
         self._called.clear()
@@ -53,7 +53,7 @@ class ModelWatch(ForwardWatch):
 
     def _on_pre_forward(self, module: torch.nn.Module, *_: Any) -> None:
         if self._is_armed and not (torch.is_grad_enabled() and (module.training or self._trains_in_eval_mode)):
-            self._read()
+            self._notify_read()
         was_trial = self._weights.is_trial
         super()._on_pre_forward(module)
         if self._weights.is_trial and not was_trial:
@@ -61,7 +61,7 @@ class ModelWatch(ForwardWatch):
             self._called.add(module)
             add_hook(module._forward_hooks, self._output_hook)
 
-    def _read(self, *_: Any) -> None:
+    def _notify_read(self, *_: Any) -> None:
         if on_read := self._on_read():
             on_read()
 

@@ -24,7 +24,7 @@ def options_of(optimizer: torch.optim.Optimizer) -> Options:
 
 @contextmanager
 def former_options(optimizer: torch.optim.Optimizer, options: Options) -> Iterator[None]:
-    """Temporarily undoes the script's changes of options since options_of(). The optimizer's own changes last."""
+    """Temporarily undoes the script's changes of options since options_of(). The optimizer's own changes persist."""
     present = []
     for group, saved in zip(optimizer.param_groups, options, strict=False):
         changed = {key: value for key, value in saved.items() if key in group and not _is_same(group[key], value)}

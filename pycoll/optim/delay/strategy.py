@@ -4,7 +4,7 @@ Step t sends its gradients, and returns without their mean. Step t + 1 applies t
 clipping and its learning rate. Meanwhile a trial step with the rank's estimate of the mean predicts the result, and
 the gradients of step t + 1 are taken there.
 
-A rank may apply the mean earlier, without the others, and so does before the script evaluates or saves the model.
+A rank can apply the mean earlier, without the others, and does so before the script evaluates or saves the model.
 """
 
 import math
@@ -105,11 +105,14 @@ class DelayedAveraging(Strategy):
         return self._current_update.is_averaged
 
     def before_unscaling(self) -> None:
-        """Shows the scaler an overflow if the last mean had one, and hides this rank's own until the next step."""
+        """Makes the GradScaler see overflows one step late, so that all ranks see them in the same step.
+
+        It puts NaN into a gradient if the last mean overflowed, and zeroes this rank's gradients if they overflow now.
+        """
         update, gradients = self._current_update, self._parameters.gradients()
         if update.is_sent and not update.is_averaged:
             raise InvalidArgument(f"{self._group.caller}: with delay=1, call the scaler's unscale_() before clipping")
-        self._catch_up()
+        self._apply_previous_step()
         update.is_scaled = True
         if self._has_overflowed:
             self._has_overflowed = False
@@ -123,7 +126,7 @@ class DelayedAveraging(Strategy):
         return clip()  # torch's function calls clip_later().
 
     def clip_later(self, strategies: Sequence[DelayedAveraging], parameters: list[torch.Tensor], clip: Clip) -> Any:
-        """Clips this rank's estimate for the trial step, and the means once those are there. Collective.
+        """Clips this rank's estimate for the trial step, and the means once they arrive. Collective.
 
         strategies: those that own the parameters. Returns the norm of the last step's mean, which all ranks have.
         """
@@ -151,15 +154,15 @@ class DelayedAveraging(Strategy):
                 optimizer.step()
         else:
             update.options, self._delayed_update = options_of(optimizer), update
-            self._predict()
+            self._predict_weights()
             self._delayed_steps += 1
             if self._delayed_steps <= _STEPS_TO_TRIAL:  # A buffer that follows the weights begins to differ there.
                 self._group.model.note_mismatch()
         self._is_first = False
         return loss
 
-    def _predict(self) -> None:
-        """Takes the trial step, or waits for the mean where that would be of no use."""
+    def _predict_weights(self) -> None:
+        """Takes the trial step that predicts the next weights, or waits for the mean if a prediction is useless."""
         is_unseen = not self._watch.has_seen_pass and bool(self._parameters.gradients())
         if is_unseen:
             self._watch.note_miss()
@@ -184,7 +187,7 @@ class DelayedAveraging(Strategy):
     # An update.
 
     def _send(self) -> None:
-        """Starts to average this step's gradients, unless they are under way. Collective."""
+        """Starts to average this step's gradients, unless they have been sent already. Collective."""
         update, group = self._current_update, self._group
         if update.is_sent:
             if not (update.is_averaged or (update.stamps and update.stamps.match(self._parameters.gradients()))):
@@ -196,8 +199,8 @@ class DelayedAveraging(Strategy):
         group.check_open()
         self._parameters.check_frozen(group.caller)
         self._parameters.check_added(group.caller, group.comm.rank)
-        self._catch_up()
-        # Only here do all ranks have the same updates in their weights, and nothing under way.
+        self._apply_previous_step()
+        # Only here do all ranks have the same updates in their weights, and no collective in flight.
         group.run_round(group.after_launches, lambda: None)
         group.end_round()
         group.end_step(self._parameters.trained)
@@ -206,7 +209,7 @@ class DelayedAveraging(Strategy):
         self._background.start(has_overflowed=update.has_overflowed)
         update.is_sent, update.stamps = True, Stamps(self._parameters.gradients())
 
-    def _catch_up(self) -> None:
+    def _apply_previous_step(self) -> None:
         """Ends this step's passes, and applies the last step's mean."""
         self._watch.end_passes()
         if self._watch.lacks_backward:
@@ -216,10 +219,10 @@ class DelayedAveraging(Strategy):
                 "delay=1 such a call has other weights on each rank; make it under torch.no_grad(), or after "
                 "model.eval()"
             )
-        self._apply(is_due=True)
+        self._apply_delayed_update(is_due=True)
         self._weights.has_trial = self._weights.refuses_edits = False
 
-    def _apply(self, *, is_due: bool = False) -> None:
+    def _apply_delayed_update(self, *, is_due: bool = False) -> None:
         update, self._delayed_update = self._delayed_update, None
         if update is None:
             return
@@ -274,7 +277,7 @@ class DelayedAveraging(Strategy):
         self._try_to_flush()
 
     def _try_to_flush(self) -> bool:
-        """Applies the delayed update, or returns False if the model lacks the weights that it belongs to.
+        """Applies the delayed update and returns True, or returns False if the script has since changed the weights.
 
         The trial weights stay in use.
         """
@@ -283,7 +286,7 @@ class DelayedAveraging(Strategy):
             if self._weights.is_edited:
                 return False
             with torch.inference_mode(False), torch.autocast(self._device.type, enabled=False):
-                self._apply()
+                self._apply_delayed_update()
                 self._weights.keep_shared()
         self._background.wait()
         self._weights.refuses_edits = False
@@ -300,9 +303,9 @@ class DelayedAveraging(Strategy):
         return {KEY: {"version": VERSION, **own, **self._common_state()}}
 
     def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
-        """Checks the ranks' entries "pycoll", and returns what load() takes.
+        """Validates the "pycoll" entries of the ranks' saved states, and returns the argument for load().
 
-        Any rank's trial weights serve. Raises InvalidArgument.
+        A rank can use the trial weights that any rank has saved. Raises InvalidArgument.
         """
         parts = [each.part(KEY).versioned(VERSION) for each in saved if KEY in each.state]
         for part in parts:

@@ -40,7 +40,7 @@ class TrialWeights:
 
     def keep_shared(self) -> None:
         """Saves the model's present weights as the shared ones."""
-        self._shared_sums = self._sums()
+        self._shared_sums = self._checksums()
         _copy(self.shared, self._weights())
         self._is_copied = True
 
@@ -54,7 +54,7 @@ class TrialWeights:
         pairs = sorted(zip(self._weights(), self._shared_sums, strict=False), key=lambda pair: pair[0].numel())
         if any(checksums_of([smallest]) != [wanted] for smallest, wanted in pairs[:1]):
             return True
-        return self._sums() != self._shared_sums
+        return self._checksums() != self._shared_sums
 
     @contextmanager
     def making_trial(self) -> Iterator[None]:
@@ -64,12 +64,15 @@ class TrialWeights:
         self._point_to(self._trial)
         try:
             yield
-            self._trial, self._trial_sums, self.has_trial = self._weights(), self._sums(), True
+            self._trial, self._trial_sums, self.has_trial = self._weights(), self._checksums(), True
         finally:
             self._point_to(weights)
 
     def use_trial(self) -> None:
-        """Gives the model the trial weights, unless an edit that was allowed has made them useless."""
+        """Copies the trial weights into the model, unless the script has edited the shared weights.
+
+        Such an edit discards the trial weights, and raises Error if `refuses_edits` is set.
+        """
         if self.is_trial or not (self.has_trial or self.refuses_edits):
             return
         if self.is_edited:
@@ -109,7 +112,10 @@ class TrialWeights:
         return {"weights": trial, "checksums": list(self._shared_sums) if trial else []}
 
     def load(self, trial: Tensors, sums: list[int]) -> None:
-        """Loads trial weights. The model may be loaded before or after; if it is not the saved one, they go unused."""
+        """Loads trial weights, and the checksums of the shared weights that they belong to.
+
+        The model may be loaded before or after. If it does not match the checksums, the trial weights are not used.
+        """
         self.has_trial = [(x.shape, x.dtype) for x in trial] == [(x.shape, x.dtype) for x in self._trial]
         if self.has_trial:
             for own, saved in zip(self._trial, trial, strict=True):
@@ -129,12 +135,12 @@ class TrialWeights:
             if (parameter.dtype, parameter.shape, parameter.device) != (copy.dtype, copy.shape, copy.device):
                 raise recast_error(name)
 
-    def _sums(self) -> list[int]:
+    def _checksums(self) -> list[int]:
         self._check_types()
         return checksums_of(self._weights())
 
     def _first_changed(self, sums: list[int]) -> str:
-        triples = zip(self.named, self._sums(), sums, strict=False)
+        triples = zip(self.named, self._checksums(), sums, strict=False)
         return next((name for (name, _), actual, expected in triples if actual != expected), "")
 
 

@@ -55,12 +55,12 @@ class EditWatch:
 
     def replaced(self, frozen: set[int]) -> set[int]:
         """Returns the parameters that were replaced since the last step. For `frozen` ones any change counts."""
-        return self._classify(self._read_sample(), frozen) | self._with_outliers(self._written_now())
+        return self._find_replaced(self._read_sample(), frozen) | self._with_outliers(self._written_indices())
 
     def accept(self, frozen: set[int], *, is_step: bool) -> set[int]:
         """Returns replaced(), and makes the present parameters the baseline for later calls."""
-        now, written = self._read_sample(), self._written_now()
-        replaced = self._classify(now, frozen) | self._with_outliers(written)
+        now, written = self._read_sample(), self._written_indices()
+        replaced = self._find_replaced(now, frozen) | self._with_outliers(written)
         if is_step and torch.equal(now, self._seen) and not self._edits.any():
             self._moved = torch.zeros_like(self._moved)
         elif is_step:
@@ -80,7 +80,7 @@ class EditWatch:
         self._versions = self._flat.versions()
 
     def frozen(self, *, is_step: bool) -> set[int]:
-        """Returns the frozen parameters. In a step, it is called after the inner optimizer's step."""
+        """Returns the frozen parameters. During a step, call it after the inner optimizer's step."""
         frozen: set[int] = set()
         idle = {i: parameter for i, parameter in enumerate(self._flat.parameters) if not parameter.requires_grad}
         if not idle and not any(self._frozen_steps):
@@ -100,17 +100,17 @@ class EditWatch:
 
     def is_not_as_saved(self) -> bool:
         """Whether a state was loaded since the last step, and the model is not the one that it was saved with."""
-        return self._saved_edit is not None and not torch.allclose(self._saved_edit, self._pending_edit())
+        return self._saved_edit is not None and not torch.allclose(self._saved_edit, self._pending_edit_norms())
 
-    def _pending_edit(self) -> torch.Tensor:
+    def _pending_edit_norms(self) -> torch.Tensor:
         return _norms(self._read_sample() - self._seen)
 
-    def _classify(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
+    def _find_replaced(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
         if self._shared is not None and self.is_not_as_saved():
             # The global model, or another rank's, is as near to the global parameters as the saved one was.
             shared = _on_host(self._sample(self._flat.split(self._shared)))
-            if (now - shared).norm() <= 3 * (self._seen - shared).norm() + self._rounding().norm():
+            if (now - shared).norm() <= 3 * (self._seen - shared).norm() + self._rounding_tolerance().norm():
                 return cast
         if self._shared is not None and not self._has_stepped:
             # The global parameters are still a whole copy, so no edit is missed.
@@ -122,21 +122,23 @@ class EditWatch:
         # Going back to recent weights may be a small edit too, but unlike a clamp it changes every element, once.
         is_sudden = self._is_large & (differs.sum(1) > 0.9 * SAMPLE_SIZE) & ~self._edits[:2].any(0)
         habitual = torch.minimum(4 * self._edits.median(0).values, _norms(self._seen) / 4)
-        allowed = self._moved * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding()
+        allowed = self._moved * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding_tolerance()
         changed = set(differs.any(1).nonzero().flatten().tolist())
         return cast | (changed if (edit > allowed).any() else changed & frozen)
 
-    def _rounding(self) -> torch.Tensor:
+    def _rounding_tolerance(self) -> torch.Tensor:
         return _norms(self._seen) * self._seen.new_tensor([_tolerance(dtype) for dtype in self._dtypes])
 
-    def _written_now(self) -> set[int]:
+    def _written_indices(self) -> set[int]:
         versions = self._flat.versions()
         return set() if versions == self._versions else {i for i, v in enumerate(versions) if v != self._versions[i]}
 
     def _with_outliers(self, written: set[int]) -> set[int]:
-        """Returns the written parameters with an element whose distance from its global value far exceeds both the
-        sample's progress and a typical weight. The search reads all elements, so it omits what the script writes in
-        every step."""
+        """Returns those of the `written` parameters that have an element far from its global value.
+
+        The distance must far exceed both the sample's largest change in this round and a typical weight. The search
+        reads all elements, so it skips parameters that the script writes in every step.
+        """
         indices = [i for i in written - self._written if self._counts[i] > SAMPLE_SIZE]
         if not indices or self._shared is None:
             return set()
@@ -147,7 +149,7 @@ class EditWatch:
         return {i for i in indices if 0 < float(limits[i]) < float(distances[i])}
 
     def _read_sample(self) -> torch.Tensor:
-        """Returns the present sample, and brings `_seen` and `_moved` up to date. It waits for the device once."""
+        """Returns the present sample, and updates `_seen` and `_moved`. It waits for the device once."""
         *recorded, now = _on_host(torch.stack([*self._recorded, self._sample()])).unbind()
         for sample in recorded:
             self._moved = self._moved + _norms(sample - self._seen)
@@ -165,7 +167,7 @@ class EditWatch:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state that lets a resumed run classify edits as this one does."""
-        edit = self._pending_edit()
+        edit = self._pending_edit_norms()
         return {
             "sample": self._seen.clone(),
             "norms": torch.stack([edit if self._saved_edit is None else self._saved_edit, self._moved, *self._edits]),
@@ -186,7 +188,10 @@ class EditWatch:
         saved.flag("has_stepped")
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """Loads a state, before or after the model. None stands for a run without a watch, which any model fits."""
+        """Loads a state, before or after the model is loaded.
+
+        None stands for a checkpoint without this state. Whichever model is loaded then does not count as an edit.
+        """
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
         self._recorded, self._written = [], set(range(len(self._counts)))  # Loading the model is no edit of rows.
         if state is None:

@@ -97,7 +97,7 @@ class ErrorReset:
             self._watch.arm()
 
     def on_zero_grad(self) -> None:
-        """Begins a step if the script calls no module, since zero_grad() is then the only sign of one."""
+        """Begins a step if no forward pass can be hooked, since zero_grad() is then the only sign of a new step."""
         if self._watch.is_blind:
             self.use_own_weights()
 
@@ -113,7 +113,7 @@ class ErrorReset:
         self.use_own_weights()
 
     def launch(self, comm: Communicator) -> None:
-        """Starts the exchange, unless it is under way. Collective."""
+        """Starts the exchange, unless it has started. Collective."""
         self._comm = comm
         changes, errors = self._buffers.arrays(self.step)
         if self._work is not None or not self._is_due or not len(changes):
@@ -136,16 +136,16 @@ class ErrorReset:
         self._host.connect(self._comm)  # Unlike in launch(), the caller survives a loss here.
 
     def rewind(self) -> None:
-        """Prepares the exchange again, after a loss has interrupted it."""
+        """Prepares the exchange again, after a lost rank has interrupted it."""
         self._work = None
         self._restart_masks()
         self._prepare()
 
     def merge(self) -> None:
-        """Adds the mean to the shared weights. This rank's own become those, plus what it has not sent.
+        """Adds the mean change to the shared weights, and sets this rank's weights to them plus its unsent changes.
 
-        Collective over the host. Either all survivors of a loss call it or none does, so no rank waits for one that
-        recovers.
+        Collective over the host's ranks. After a rank is lost, either all survivors call it or none does, so no rank
+        waits for a peer that is recovering.
         """
         changes, errors = self._buffers.arrays(self.step)
         if self._is_due and len(changes):
@@ -218,7 +218,7 @@ class ErrorReset:
         return {**header(comm.rank, comm.size, self.step), "version": VERSION, "residuals": residuals}
 
     def load(self, comm: Communicator, saved: list[dict[str, Any]]) -> None:
-        """Takes this rank's share of what read_states() has returned, or starts from zero without any."""
+        """Loads this rank's share of the residuals from read_states(), or zeros if there are none."""
         self.cancel()
         self._weights.forget_sample()
         residuals = inherited(comm.rank, comm.size, saved, "residuals")

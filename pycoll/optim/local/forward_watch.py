@@ -1,4 +1,4 @@
-"""Finds the start of a training step, of which an optimizer is not told."""
+"""Detects the start of a training step by forward hooks, since torch does not tell an optimizer about it."""
 
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -52,7 +52,7 @@ class ForwardWatch:
         self._stop_searching(self._parameters.values())
 
     def end_step(self) -> None:
-        """Decides whether the next step needs the search, and waits for its forward pass."""
+        """Decides whether the next step must search for the modules again, and installs the forward hooks."""
         if self._has_missed:  # The script may have compiled its model, or have set the gradients by itself.
             self._start_search()
         else:  # A parameter that has got its gradient without a call of a module needs no hook, nor does a frozen one.

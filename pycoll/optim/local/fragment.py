@@ -81,7 +81,7 @@ class Fragment:
 
     @torch.no_grad()
     def launch(self, alpha: float | None) -> None:
-        """Starts to average the ranks' changes since the last synchronization. alpha: the one that merge() will get."""
+        """Starts to average the ranks' changes since the last synchronization. alpha: as later passed to merge()."""
         self.resets.on_launch()
         self._launched = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
@@ -146,7 +146,7 @@ class Fragment:
 
     @contextmanager
     def using_global(self) -> Iterator[None]:
-        """Temporarily writes the global parameters into the model. Those that the script has just replaced stay."""
+        """Temporarily writes the global parameters into the model, except those that the script has just replaced."""
         own, resets = self._flat.read(), self.resets
         self._flat.write(self.shared, resets.pinned | resets.watch.replaced(resets.pinned))
         try:

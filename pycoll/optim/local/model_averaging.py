@@ -25,8 +25,10 @@ from .shards import clip_sharded_, is_dtensor, local, move_state_to_own_mesh, ov
 
 
 class ModelAveragingOptimizer(OptimizerWrapper):
-    """Wraps an optimizer of each rank's own model. Construction is collective: ranks compare their models, and take
-    rank 0's parameters, buffers and optimizer state."""
+    """Wraps an optimizer that steps each rank's own copy of the model.
+
+    Construction is collective: ranks compare their models, and take rank 0's parameters, buffers and optimizer state.
+    """
 
     _takes_shards = False
 
@@ -88,7 +90,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def _reshard(self) -> None:
-        """Frees the root's gathered parameters, which FSDP2 keeps after an evaluation in spite of changed shards."""
+        """Frees the root module's gathered parameters, which FSDP2 keeps after an evaluation even if shards change."""
         for module in self._sharded_modules:
             module.reshard()
 

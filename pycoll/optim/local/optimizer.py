@@ -137,7 +137,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
             yield from ((self._names[id(parameter)], values) for parameter, values in fragment.shared_values())
 
     def _reconcile(self) -> None:
-        """Ends the comparison of options, and carries out the resets that it has announced. Collective."""
+        """Waits for the ranks' comparison of options, then equalizes the parameters that any rank reset. Collective."""
         self._options.wait()
         may_differ = self._checksums.may_differ
         self._checksums.discard()
@@ -151,9 +151,10 @@ class LocalOptimizer(ModelAveragingOptimizer):
                 self._checksums.note_repair()
 
     def _equalize(self, comm: Communicator) -> bool:
-        """Compares the global parameters, and returns whether it has repaired rounding.
+        """Compares the ranks' global parameters, and returns whether it has repaired rounding differences.
 
-        It skips the comparison if a script has replaced weights meanwhile, since those may differ until the next one.
+        It does nothing if a script has replaced weights on some rank meanwhile, since these may differ until the next
+        comparison.
         """
         if any(comm.allgather_object(any(resets.changed for resets in self._resets))):
             return False

@@ -21,9 +21,10 @@ _WARN_AFTER_AVERAGES = 5  # So many uncompressed averages cause a warning.
 
 
 class Resets:
-    """The resets of one fragment, whose parameters are named by their index in `flat`.
+    """Resets one fragment's global parameters when the script replaces or freezes the model's parameters.
 
-    shared: the global parameters. outer_optimizer: the one that steps them.
+    Parameters are identified by their index in `flat`. shared: the global parameters. outer_optimizer: the optimizer
+    that steps them.
     """
 
     def __init__(
@@ -46,9 +47,10 @@ class Resets:
         self._in_flight, self._averages = False, 0
 
     def follow_edits(self, *, is_step: bool, is_idle: bool = False) -> None:
-        """Resets what was replaced. is_idle: the step has no gradients.
+        """Resets the global value of each parameter that the script has replaced.
 
-        A script that edits parameters before every such step trains them by itself, so its edits are progress.
+        is_idle: the step has no gradients. A script that edits parameters before every such step is training them
+        itself, so its edits count as progress and cause no reset.
         """
         self.deferred |= self.watch.accept(self.pinned, is_step=is_step)
         if self.deferred and not (is_idle and self.watch.was_edited):
@@ -57,7 +59,7 @@ class Resets:
             self.deferred = set()
 
     def follow_freezes(self, *, is_step: bool) -> None:
-        """Pins what was frozen, and releases what was unfrozen."""
+        """Excludes newly frozen parameters from the outer step, and includes unfrozen ones again."""
         frozen = self.watch.frozen(is_step=is_step)
         if frozen != self.frozen:
             self._reset(frozen - self.frozen)
@@ -129,7 +131,7 @@ class Resets:
         self.changed |= indices
 
     def _clear_history(self, indices: Collection[int]) -> None:
-        """Drops what the former values would still cause: outer momentum, residuals and a mean in flight."""
+        """Discards these parameters' outer momentum, residuals and mean in flight, which belong to former values."""
         self._zero([*self._outer_optimizer_state(), None if self._in_flight else self._residual], indices)
         if self._in_flight:
             self.stale.update(indices)

@@ -28,7 +28,7 @@ class Rounds:
 
     @property
     def kept(self) -> float | None:
-        """The alpha of Fragment.merge()."""
+        """The fraction of its own parameters that a rank keeps in Fragment.merge(), or None to keep its progress."""
         if self.alpha is not None:
             return self.alpha
         if not self.delay:

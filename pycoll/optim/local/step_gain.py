@@ -11,10 +11,10 @@ from typing import Any
 import torch
 
 GAIN = 1.3  # The whole root suits fine-tuning, but adds more noise than progress at a rate tuned for dense training.
-_NORMALIZING = re.compile("adam|adafactor|adagrad|adadelta|rmsprop|muon|shampoo", re.IGNORECASE)
+_NORMALIZING_NAMES = re.compile("adam|adafactor|adagrad|adadelta|rmsprop|muon|shampoo", re.IGNORECASE)
 # Optimizers of other names are known by these options.
 _OPTIONS = {"betas", "beta2", "b2", "beta2_decay", "decay_rate", "centered", "initial_accumulator_value", "ns_steps"}
-_DECOUPLED = re.compile("adamw|muon|lion|adafactor", re.IGNORECASE)
+_DECOUPLED_NAMES = re.compile("adamw|muon|lion|adafactor", re.IGNORECASE)
 
 
 class StepGain:
@@ -28,10 +28,12 @@ class StepGain:
         self.restore()  # The last step may have raised.
         names = " ".join(kind.__name__ for kind in type(optimizer).__mro__)
         for group in optimizer.param_groups:
-            if group.get("lr") is None or not (_NORMALIZING.search(names) or _OPTIONS & group.keys()):
+            if group.get("lr") is None or not (_NORMALIZING_NAMES.search(names) or _OPTIONS & group.keys()):
                 continue
             self._scale(group, "lr", GAIN)
-            is_decoupled = group.get("decoupled_weight_decay", group.get("weight_decouple", _DECOUPLED.search(names)))
+            is_decoupled = group.get(
+                "decoupled_weight_decay", group.get("weight_decouple", _DECOUPLED_NAMES.search(names))
+            )
             if is_decoupled and group.get("weight_decay"):  # It is the same on all ranks, so it must keep its rate.
                 self._scale(group, "weight_decay", 1 / GAIN)
 

@@ -82,9 +82,9 @@ class TwoWeights:
         self.is_own, self._versions = True, [parameter._version for _, parameter in self.named]
 
     def take_loaded(self) -> set[int]:
-        """Makes weights that were loaded over this rank's own the shared ones, before a step or use_shared().
+        """Adopts weights that the script has loaded as the shared weights, while the model holds this rank's own.
 
-        Returns the indices of the loaded parameters.
+        Call it before a step or use_shared(). Returns the indices of the loaded parameters.
         """
         written = [i for i, (_, p) in enumerate(self.named) if p._version != self._versions[i]]
         if not written:

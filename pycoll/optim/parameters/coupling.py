@@ -1,4 +1,4 @@
-"""Finds out whether an optimizer may step parts of a model apart from each other, as shards and servers do."""
+"""Tests whether an optimizer can step parts of a model independently, as sharding and parameter servers require."""
 
 import copy
 import inspect
@@ -18,7 +18,7 @@ _ELEMENTWISE = {
 }
 _TRIAL_GROUPS, _TRIAL_TENSORS, _TRIAL_LENGTH, _TRIAL_STEPS = 4, 3, 6, 12  # The tensors are per group.
 # Vector kernels round differently from scalar ones. The tolerances apply to a tensor's change, and to each weight.
-_RELATIVE, _ABSOLUTE = 1e-5, 1e-7
+_RELATIVE_TOLERANCE, _ABSOLUTE_TOLERANCE = 1e-5, 1e-7
 
 #: Takes the number of a tensor and the tensor. Returns what one rank steps of it, if anything.
 Part = Callable[[int, torch.Tensor], "torch.Tensor | None"]
@@ -32,7 +32,8 @@ def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
 def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, if_unknown: str | None = "") -> None:
     """Raises InvalidArgument if the step of one parameter depends on the others.
 
-    if_unknown: follows the remedy where a trial cannot tell. It is None if the script vouches for the optimizer.
+    remedy: advice for the error message. if_unknown: text appended to it if a trial run is inconclusive, or None to
+    accept the optimizer in that case.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if is_elementwise(optimizer):
@@ -112,12 +113,16 @@ def _differs_when_split(optimizer: torch.optim.Optimizer, whole: list[torch.Tens
 def _are_close(got: list[torch.Tensor], wanted: list[Any]) -> bool:
     pairs = zip(got, (each for each in wanted if each is not None), strict=True)
     return all(
-        torch.dist(one, other) <= _RELATIVE * other.norm() + _ABSOLUTE * one.numel() ** 0.5 for one, other in pairs
+        torch.dist(one, other) <= _RELATIVE_TOLERANCE * other.norm() + _ABSOLUTE_TOLERANCE * one.numel() ** 0.5
+        for one, other in pairs
     )
 
 
 def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
-    """Steps a part of some small tensors, with made-up gradients of very different sizes. Returns how they changed."""
+    """Runs a copy of the optimizer on small test tensors, and returns how they changed.
+
+    The gradients are random, and of very different magnitudes. part: selects what is stepped of each tensor.
+    """
     generator = torch.Generator().manual_seed(0)
 
     def draw(*shape: int) -> torch.Tensor:

@@ -17,7 +17,7 @@ class Delay(Protocol):
     """A strategy that averages an optimizer's gradients during its next step."""
 
     def clip_later(self, strategies: Sequence[Any], parameters: list[torch.Tensor], clip: Clip, /) -> Any:
-        """Takes over a call that clips the gradients of these delays. Collective."""
+        """Handles a call to a torch clipping function for the gradients of the delayed `strategies`. Collective."""
 
 
 class Owner(Protocol):
@@ -30,7 +30,7 @@ class Owner(Protocol):
         """Makes the gradients of at least these parameters final for the step. Collective."""
 
     def _before_unscaling(self) -> None:
-        """Makes a GradScaler decide alike on all ranks. Collective."""
+        """Ensures that the GradScaler makes the same overflow decision on all ranks. Collective."""
 
     def _is_synchronized(self) -> bool:
         """Whether the gradients are those that the step will use."""
@@ -98,7 +98,7 @@ class GradientHooks:
             self._spent = Stamps(self._gradients())
 
     def are_spent(self) -> bool:
-        """Whether the gradients are still those of the last step, whose norm one rank alone may ask for."""
+        """Whether the gradients are still those that the last step used. A single rank may then ask for their norm."""
         gradients = self._gradients()
         # Zeroing .data keeps the version.
         return self._spent.match(gradients) and any(each.is_sparse or each.any() for each in gradients)

@@ -15,7 +15,7 @@ class ParameterSet:
 
     def __init__(self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None) -> None:
         self.optimizer = optimizer
-        self._given = check_named(named_parameters)
+        self._named_parameters = check_named(named_parameters)
         self.trained: list[Named] = []
         self.frozen: list[Named] = []  # These were frozen when they were added.
         self.known: set[int] = set()  # These are the ids of both kinds.
@@ -25,7 +25,7 @@ class ParameterSet:
 
         is_strict: named_parameters must have them all, if it was given.
         """
-        names = {id(parameter): name for name, parameter in self._given}
+        names = {id(parameter): name for name, parameter in self._named_parameters}
         named: list[Named] = []
         for g, group in enumerate(self.optimizer.param_groups):
             own_names = group.get("param_names")
@@ -64,7 +64,7 @@ class ParameterSet:
         """Returns the optimizer's parameters, followed by the other named ones."""
         own = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         ids = {id(parameter) for parameter in own}
-        return own + [parameter for _, parameter in self._given if id(parameter) not in ids]
+        return own + [parameter for _, parameter in self._named_parameters if id(parameter) not in ids]
 
     def gradients(self) -> list[torch.Tensor]:
         """Returns the gradients of the optimizer's parameters that have one."""

@@ -16,7 +16,7 @@ IGNORED = "_ddp_params_and_buffers_to_ignore"
 
 @dataclass(frozen=True)
 class Entry:
-    """An attribute of a module, to which a script may assign another tensor.
+    """A buffer or untrained parameter, identified by module and attribute name, since a script may reassign it.
 
     trainable: the ids of parameters in the same layer that require a gradient, but were not given to the wrapper.
     Another optimizer may train such a layer, on each rank alone.
@@ -49,7 +49,10 @@ class Entry:
 
 
 class Layer(NamedTuple):
-    """A module that the ranks train together. known: its buffers when it was found, and the ignored names."""
+    """A module that the ranks train together.
+
+    known: the names of the buffers that it had when it was found, and the names that are to be ignored.
+    """
 
     path: str
     module: weakref.ref[torch.nn.Module]

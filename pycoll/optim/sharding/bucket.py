@@ -33,9 +33,12 @@ class Layout:
 
 
 def by_elements(parameters: Sequence[torch.Tensor], ranks: int, block: int = 1) -> Layout:
-    """Returns a layout of equal chunks, which may cut parameters. Both begin at multiples of `block` elements."""
+    """Returns a layout of equal chunks, one per rank, which may cut through parameters.
+
+    Chunks and parameters begin at multiples of `block` elements.
+    """
     line = math.lcm(LINE // parameters[0].dtype.itemsize, block)
-    ends = list(itertools.accumulate(_count_lines(p, line) for p in parameters))
+    ends = list(itertools.accumulate(_count_aligned_units(p, line) for p in parameters))
     chunk = -(-ends[-1] // ranks) * line
     return Layout([0] + [end * line for end in ends[:-1]], [chunk] * ranks)
 
@@ -57,13 +60,13 @@ def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: i
         first = at
         for i in own:
             begins[i] = at
-            at += _count_lines(parameters[i], line) * line
+            at += _count_aligned_units(parameters[i], line) * line
         at = max(at, first + line)  # No chunk may be empty, since empty arrays are not symmetric.
         counts.append(at - first)
     return Layout(begins, counts)
 
 
-def _count_lines(parameter: torch.Tensor, line: int) -> int:
+def _count_aligned_units(parameter: torch.Tensor, line: int) -> int:
     return max(1, -(-parameter.numel() // line))
 
 
@@ -89,7 +92,7 @@ class Piece:
 
 
 class BounceBuffers:
-    """Symmetric arrays that gradients pass through on their way to their owners, in turn."""
+    """Staging arrays in symmetric memory for the gradients' reduce-scatters, used round-robin."""
 
     def __init__(self, comm: Communicator, count: int, like: torch.Tensor, arrays: int) -> None:
         self.arrays = [comm.empty(count, like.dtype, device=like.device) for _ in range(arrays)]
@@ -196,7 +199,7 @@ class ShardedBucket(BucketBase):
                 raise self.changed()
 
     def launch(self, reducer: Reducer) -> None:
-        """Starts to scatter means over the ranks. Gradients that have not come are taken as they are now."""
+        """Starts the reduce-scatter. A parameter whose hook has not fired contributes its current gradient."""
         memory = self._buffers.take()[: self._memory.numel()]
         for entry, begin, weights in zip(self.entries, self._begins, self._weight_views, strict=True):
             if entry.view.untyped_storage().data_ptr() != memory.untyped_storage().data_ptr():
@@ -210,13 +213,13 @@ class ShardedBucket(BucketBase):
         return reducer.start(bucket)
 
     def finish(self) -> None:
-        """Waits for the means of this rank's pieces, of parameters that are present."""
+        """Waits for the reduce-scatter, and sets the gradient of each piece to its mean, or to None if it is unused."""
         super().finish()
         for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.present else None
 
     def copy_means(self) -> list[Any]:
-        """Starts to send this rank's means to its keeper, and to receive those of the ranks that it replicates."""
+        """Starts to copy each rank's gradient means to the rank that replicates its chunk. Returns the Works."""
         return self._to_keeper(dict(enumerate(self._gradients)))
 
     def _to_keeper(self, chunks: Mapping[int, torch.Tensor]) -> list[Any]:
@@ -275,10 +278,10 @@ class ShardedBucket(BucketBase):
         """Prepares the pieces for the optimizer's step."""
 
     def make_exact(self) -> None:
-        """Gives the pieces their exact values, if all ranks hold rounded ones."""
+        """Restores the exact values of this rank's pieces, if a weight codec has left rounded values in them."""
 
     def copy_lags(self) -> list[Any]:
-        """Starts to send the lags, which are exact minus rounded values, to the keepers."""
+        """Starts to send the lags (exact minus rounded weights) to the rank that replicates this rank's chunk."""
         return []
 
     def gather(self) -> Any:

@@ -1,4 +1,4 @@
-"""A sharded bucket whose gradients, or whose parameters' changes, travel encoded."""
+"""A sharded bucket that compresses its gradients, or the changes of its parameters, before sending them."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -57,8 +57,8 @@ class CompressedShardedBucket(ShardedBucket):
     That is far smaller than the parameters, and so is its rounding error.
 
     All ranks hold the same parameters. Their owner keeps the lag, exact minus held values, and adds it before an
-    update. So the optimizer steps exact values, and yet a change that the user makes to the model stands.
-    The lag of a parameter without a gradient waits, and that of one which was overwritten is dropped.
+    update. So the optimizer steps exact values, and yet a change that the user makes to the model is preserved.
+    A parameter without a gradient keeps its lag for a later step, and an overwritten parameter loses its lag.
     """
 
     def __init__(
@@ -86,10 +86,10 @@ class CompressedShardedBucket(ShardedBucket):
         # From an update to its gather, these are the chunks as the other ranks hold them.
         self._shared: dict[int, torch.Tensor] = {}
         # In the same span, these are views of the lags that are not applied, with their values.
-        self._waiting_lags: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._withheld_lags: list[tuple[torch.Tensor, torch.Tensor]] = []
         self._updated = [*self.pieces, *self.copies] if self._lags else []
-        self._sampled = [self._sample_places(piece) for piece in self._updated]
-        self._places = torch.cat([self._gaps[:0], *self._sampled])
+        self._sampled = [self._sample_indices_of(piece) for piece in self._updated]
+        self._sample_indices = torch.cat([self._gaps[:0], *self._sampled])
         self._samples: torch.Tensor | None = None  # The values at these places after the last update.
 
     @property
@@ -97,7 +97,7 @@ class CompressedShardedBucket(ShardedBucket):
         return bool(self._lags)
 
     def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
-        """Yields this rank's pieces, each with a flat view of its lag."""
+        """Yields this rank's pieces, each with a flat view of its lag (exact minus rounded weights)."""
         for piece in self.pieces if self._lags else ():
             yield piece, self._lag_of(piece)
 
@@ -105,7 +105,7 @@ class CompressedShardedBucket(ShardedBucket):
         first = piece.own.storage_offset() - self._chunks[piece.rank].storage_offset()
         return self._lags[piece.rank][first : first + piece.end - piece.begin]
 
-    def _sample_places(self, piece: Piece) -> torch.Tensor:
+    def _sample_indices_of(self, piece: Piece) -> torch.Tensor:
         first = piece.own.storage_offset() - self._memory.storage_offset()
         return first + sample_indices(piece.own.numel(), self._memory.device)
 
@@ -170,21 +170,22 @@ class CompressedShardedBucket(ShardedBucket):
     def begin_update(self) -> None:
         self._shared = self._shared or {rank: self._chunks[rank].clone() for rank in self._lags}
         self._drop_stale_lags()
-        self._return_lags()  # The wrapped optimizer may have raised in the last update.
+        self._restore_withheld_lags()  # The wrapped optimizer may have raised in the last update.
         idle = [self._lag_of(piece) for piece in self._updated if piece.own.grad is None]
         waiting = [(lag, lag.clone()) for lag in idle]
         for lag in idle:
             lag.zero_()
         self.make_exact()
-        self._waiting_lags = waiting
+        self._withheld_lags = waiting
 
     def _drop_stale_lags(self) -> None:
-        """Zeroes the lags of overwritten pieces, in which most elements have moved by more than any lag.
+        """Zeroes the lags (rounding errors) of the pieces that the script has overwritten.
 
-        A clamp or a shift does not count.
+        A piece counts as overwritten if most sampled elements have moved by more than the largest sampled lag. A clamp
+        or a uniform shift does not count.
         """
         before, self._samples = self._samples, None
-        if before is None or (now := self._memory.take(self._places)).equal(before):
+        if before is None or (now := self._memory.take(self._sample_indices)).equal(before):
             return
         moves = (now - before).split([len(places) for places in self._sampled])
         for piece, moved in zip(self._updated, moves, strict=True):
@@ -192,13 +193,13 @@ class CompressedShardedBucket(ShardedBucket):
             if len(moved) and 2 * ((moved - moved.median()).abs() > sample_of(lag).abs().max()).sum() > len(moved):
                 lag.zero_()
 
-    def _return_lags(self) -> None:
-        for lag, values in self._waiting_lags:
+    def _restore_withheld_lags(self) -> None:
+        for lag, values in self._withheld_lags:
             lag.add_(values)
-        self._waiting_lags = []
+        self._withheld_lags = []
 
     def make_exact(self) -> None:
-        self._return_lags()
+        self._restore_withheld_lags()
         for rank, lag in self._lags.items():
             self._chunks[rank].add_(lag)
             lag.zero_()
@@ -227,8 +228,8 @@ class CompressedShardedBucket(ShardedBucket):
         self._memory.add_(differences)
         for rank, lag in self._lags.items():
             lag.sub_(self._chunks[rank])
-        self._return_lags()
-        self._shared, self._samples = {}, self._memory.take(self._places)
+        self._restore_withheld_lags()
+        self._shared, self._samples = {}, self._memory.take(self._sample_indices)
         return None
 
 

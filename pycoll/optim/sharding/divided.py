@@ -68,7 +68,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._rank_bytes: list[int] = []  # Each rank's bytes so far, if whole parameters are assigned.
         self._members: list[int] = []  # The members that hold the present shards.
         self._has_full_gradients = False  # This rank has the whole averaged gradients, not only its pieces.
-        self._unapplied = False  # The pieces have means that no step has applied yet.
+        self._has_unapplied_means = False  # The pieces have means that no step has applied yet.
         self._used: set[int] = set()  # The ids of the parameters that would still have a gradient in one process.
         self._zeroed: set[int] = set()  # Those of them whose gradient zero_grad() has zeroed. An optimizer steps them.
         self._overflowed = False  # Some rank's last means of scaled gradients are not finite.
@@ -101,7 +101,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._order.add()
         self._hooks.add(parameter for _, parameter in trained)
 
-    def _follow_order(self) -> None:
+    def _sort_launches(self) -> None:
         """Sorts the launches by the order of the gradients. The shards stay in place, so no result changes."""
         self._buckets.launch_in_order(_launch_key(self._order.named()))
 
@@ -129,14 +129,17 @@ class DividedOptimizer(DataParallelOptimizer):
     def residuals(self) -> list[torch.Tensor]:
         """Returns this rank's error feedback residuals, as flat tensors (not copies).
 
-        A quantizer's have the loss scale.
+        With a quantizing codec and a GradScaler, they are multiplied by the loss scale.
         """
         return self._codecs.store.tensors()
 
     # A step.
 
     def _note_zero_grad(self, ids: set[int], *, set_to_none: bool) -> None:
-        """Records a zero_grad() of the optimizer or of a module, which finds no gradients: they are None once sent."""
+        """Records a zero_grad() call of the optimizer or of a module for the parameters with these ids.
+
+        That call itself finds no gradients to clear, since gradients are None once they have been sent.
+        """
         if set_to_none:
             self._used -= ids
         self._zeroed = (self._zeroed | ids) & self._used
@@ -168,7 +171,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._buckets.end_round()
         self._group.end_round()
         if self._order.end_round(self._plan_launches):
-            self._follow_order()
+            self._sort_launches()
 
     @torch.no_grad()
     def _finish_buckets(self) -> None:
@@ -212,7 +215,7 @@ class DividedOptimizer(DataParallelOptimizer):
             work.wait()
         if stale and self.goes_on:
             self._refresh_copies()
-        self._has_full_gradients, self._unapplied = False, True
+        self._has_full_gradients, self._has_unapplied_means = False, True
 
     def _sum_of_versions(self) -> int:
         return sum([parameter._version for _, parameter in self._parameters.trained])
@@ -238,7 +241,7 @@ class DividedOptimizer(DataParallelOptimizer):
             bucket.begin_update()
         with self._shards.as_parameters():
             result = self.optimizer.step() if closure is None else self.optimizer.step(closure)
-        self._unapplied = False
+        self._has_unapplied_means = False
         self._reshard()  # Others may have waited for this rank's step, before they reshard.
         self._repeat_gather(self._gather, means=False)
         for bucket in self._buckets:
@@ -313,7 +316,7 @@ class DividedOptimizer(DataParallelOptimizer):
 
     def _clear_gradients(self) -> None:
         """Clears the pieces' gradients."""
-        self._has_full_gradients = self._unapplied = False
+        self._has_full_gradients = self._has_unapplied_means = False
         for piece in self._shards.all():
             piece.own.grad = None
 
@@ -375,18 +378,18 @@ class DividedOptimizer(DataParallelOptimizer):
     def _apply_division(self, division: Division) -> None:
         self._reducer.connect(division.comm)
         self._buckets.replace(division.buckets)
-        self._follow_order()
+        self._sort_launches()
         self._shards = division.shards
         self._sharded_over, self._members = division.comm, division.comm.members
         self._shards.give(self._shards.groups(), division.states, copies=True)
 
     def _divide_in_step(self) -> Division:
-        """Divides once all ranks are at the same step. Raises _StepPending if others wait for this rank's."""
+        """Reshards once all ranks are at the same step. Raises _StepPending if this rank must take its step first."""
         while True:
-            unapplied = self._comm.allgather(np.array([self._unapplied]))
+            unapplied = self._comm.allgather(np.array([self._has_unapplied_means]))
             if unapplied.all() or not unapplied.any():
                 return self._divide()
-            if self._unapplied:
+            if self._has_unapplied_means:
                 raise _StepPending
 
     def _reattach_parameters(self) -> None:
@@ -402,7 +405,7 @@ class DividedOptimizer(DataParallelOptimizer):
         for bucket in self._buckets:
             bucket.make_exact()
             mine = [*bucket.pieces, *(piece for piece in bucket.copies if piece.rank in lost)]
-            parts = self._collect(mine if self._members else [])
+            parts = self._allgather_pieces(mine if self._members else [])
             for entry in bucket.entries:
                 parameter, own_parts = entry.parameter, parts.get(number[id(entry.parameter)], [])
                 if missing(own_parts, 0, parameter.numel()):
@@ -429,12 +432,12 @@ class DividedOptimizer(DataParallelOptimizer):
                 entry.parameter.grad = entry.view.copy_(before.view)
         return bucket
 
-    def _collect(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
+    def _allgather_pieces(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
         """All-gathers the values, state and unapplied means of pieces, by their parameters' numbers. Collective."""
         number, mine = self._shards.numbers(), []
         for piece in pieces:
             state = {VALUES: piece.own.detach(), **self.optimizer.state.get(piece.own, {})}
-            if self._unapplied and piece.own.grad is not None:
+            if self._has_unapplied_means and piece.own.grad is not None:
                 state[MEANS] = piece.own.grad
             mine.append((number[id(piece.entry.parameter)], (piece.begin, piece.end, on_host(state))))
         parts: dict[int, list[Part]] = {}
@@ -449,7 +452,7 @@ class DividedOptimizer(DataParallelOptimizer):
         for bucket in self._buckets:
             for work in bucket.copy_lags():
                 work.wait()
-            parts = self._collect(bucket.pieces)
+            parts = self._allgather_pieces(bucket.pieces)
             assembled = _assemble_states(bucket, parts, number)
             states.update({piece.own: assembled[piece.own] for piece in bucket.copies})
         self._shards.give(self._shards.groups(), states, copies=True)

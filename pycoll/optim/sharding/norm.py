@@ -8,8 +8,8 @@ import torch
 
 from ...comm import Communicator
 
-_BITS, _DIGITS = 26, 3  # A term has so many digits of so many bits, and int64 holds the sum of 2**36 such digits.
-_BLOCK = 1 << 18  # So many elements are widened at a time.
+_DIGIT_BITS, _DIGITS = 26, 3  # A term has so many digits of so many bits, and int64 holds the sum of 2**36 such digits.
+_BLOCK_ELEMENTS = 1 << 18  # So many elements are widened at a time.
 
 
 def invariant_norm(comm: Communicator, shards: Sequence[tuple[str, torch.Tensor]], order: float) -> float:
@@ -21,7 +21,9 @@ def invariant_norm(comm: Communicator, shards: Sequence[tuple[str, torch.Tensor]
         return float(len(set().union(*comm.allgather_object({name for name, shard in shards if shard.any()}))))
 
     def magnitudes() -> Iterator[torch.Tensor]:
-        return (block.abs() for _, shard in shards if shard.numel() for block in shard.reshape(-1).split(_BLOCK))
+        return (
+            block.abs() for _, shard in shards if shard.numel() for block in shard.reshape(-1).split(_BLOCK_ELEMENTS)
+        )
 
     peaks = [float(block.max() if order > 0 else -block.min()) for block in magnitudes()]
     peak = float(comm.allgather(np.array([np.max(peaks, initial=0 if order > 0 else -math.inf)])).max())
@@ -31,7 +33,7 @@ def invariant_norm(comm: Communicator, shards: Sequence[tuple[str, torch.Tensor]
     for block in magnitudes():
         rest = block.double().div_(abs(peak)).pow_(order)
         for digit in range(_DIGITS):
-            sums[digit] += int(rest.mul_(1 << _BITS).long().sum())
+            sums[digit] += int(rest.mul_(1 << _DIGIT_BITS).long().sum())
             rest.frac_()
-    total = math.fsum(math.ldexp(each, -_BITS * place) for place, each in enumerate(comm.allreduce(sums), 1))
+    total = math.fsum(math.ldexp(each, -_DIGIT_BITS * place) for place, each in enumerate(comm.allreduce(sums), 1))
     return float(abs(peak) * np.power(total, 1 / order))

@@ -27,8 +27,10 @@ Lag = tuple[int, torch.Tensor]  # An offset into a parameter, in the order of me
 def save_carried(
     comm: Communicator, reducer: Reducer, buckets: Sequence[CompressedShardedBucket], numbers: Mapping[int, int]
 ) -> dict[str, Any]:
-    """Returns copies of this rank's residuals by parameter name, and of its lags by the `numbers` of parameters'
-    ids."""
+    """Returns the checkpoint entry with copies of this rank's residuals and lags (the weights' rounding errors).
+
+    Residuals are keyed by parameter name, and lags by parameter number. numbers: maps a parameter's id to that.
+    """
     residuals = by_name(reducer.store.save_unscaled(), _names(buckets))
     lags = {
         numbers[id(piece.entry.parameter)]: (piece.begin, lag.to("cpu", copy=True))

@@ -50,7 +50,10 @@ def optimizer_codec(caller: str, codec: Any, *, error_reset: bool) -> OptimizerC
 
 
 def drop_auto_in_shared_memory(compression: Compression | None, comm: Communicator) -> Compression | None:
-    """Returns `compression`, but None for "auto" if all ranks share memory, where no codec pays. It logs that."""
+    """Returns `compression`, or None with a log message if it is "auto" and all ranks share memory.
+
+    No codec saves time in shared memory.
+    """
     if compression and isinstance(compression.codec, AutoCodec) and not is_networked(comm):
         compression.codec.announce(comm.rank, AVERAGING[0], "all ranks share memory")
         return None
@@ -114,7 +117,7 @@ def without_residual(caller: str, name: str) -> Compression:
 
 
 def check_keeps_weights(caller: str, rank: int, compression: Compression | None) -> None:
-    """Raises InvalidArgument for a codec that would leave nothing of most weights."""
+    """Raises InvalidArgument for a weight codec that does not preserve every element, such as a sparse codec."""
     if compression and not compression.codec.keeps_every_element:
         raise InvalidArgument(
             f"{caller}: rank {rank} got weight_codec={compression.codec!r}, wanted one that rounds every weight: Int8, "
@@ -125,6 +128,7 @@ def check_keeps_weights(caller: str, rank: int, compression: Compression | None)
 def block_of(compression: Compression | None) -> int:
     """Returns the number of elements that share a scale.
 
-    Parameters begin at multiples of it, or a large one's scale would round a small one to zero.
+    Parameters are aligned to this number. Otherwise one with large values could share a scale with one with small
+    values, which would be rounded to zero.
     """
     return int(getattr(compression.codec, "block", 1)) if compression else 1

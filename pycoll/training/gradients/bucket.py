@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class Work(Protocol):
-    """A bucket's collective that is under way."""
+    """The handle of a bucket's pending collective."""
 
     def wait(self) -> object: ...
 
@@ -26,12 +26,12 @@ class Bucket:
     """Gradients that are reduced together.
 
     gradients: one array, or a list of flat ones.
-    view: has their layout and their residual. Without it they are not compressed.
+    view: the gradients' layout and residual. If it is None, they are not compressed.
     matrices: the same memory in the shapes of the parameters. Low rank needs them, and so does a rotation.
     out: gets the result, which otherwise replaces the gradients.
     is_scattered: each rank gets only its chunk of the result. `counts` has the chunks' lengths if they differ.
     operator: the collective's arguments `op` and, if it has one, `factor`.
-    step: of schedules and random numbers, for a bucket that does not go by the reducer's count.
+    step: the step number for schedules and random numbers, if it differs from the reducer's count.
     number: its place among the compressed buckets, which decides the communicator where there are two.
     is_hidden: later buckets hide its latency, so an all-reduce on the CPU is to send as few bytes as it can.
     """
@@ -62,9 +62,9 @@ class Bucket:
 
 
 def _may_trade_bytes_for_latency(comm: Communicator, encoding: Mapping[str, Any]) -> bool:
-    """Returns whether an all-reduce may send more to save a round.
+    """Returns whether an all-reduce may choose an algorithm that sends more bytes in fewer rounds.
 
-    With a sparse codec, that also keeps more entries.
+    With a sparse codec this is False, since such an algorithm also keeps more entries.
     """
     link = link_speed(comm)
     return not encoding or bool(link and link.round_trip and not encoding["codec"].is_sparse)

@@ -1,6 +1,6 @@
 """The size of the buckets of compressed gradients.
 
-Small ones start to travel early in the backward pass, and little is left to send after it.
+Small buckets are sent early in the backward pass, so little is left to send after it.
 """
 
 from ...runtime.environment.link_speed import LinkSpeed
@@ -15,12 +15,12 @@ class _Default(int):
 #: The size of dense buckets, as in DDP.
 DEFAULT_BYTES = _Default(25 * MIB)
 
-_BUCKETS = 16  # All but the last overlap the backward pass.
+_TARGET_BUCKETS = 16  # All but the last overlap the backward pass.
 # A CPU's backward pass is slow enough for the Python of many buckets.
-_MOST_ON_CPU = 4 * MIB
+_MAX_CPU_BYTES = 4 * MIB
 # A bucket holds what the link carries in so many round trips. Collectives that run in turn need more, because nothing
 # hides their latency, and two bits are a sixteenth of the bytes.
-_ROUND_TRIPS, _ROUND_TRIPS_IN_TURN = 2, 64
+_ROUND_TRIPS, _SERIAL_ROUND_TRIPS = 2, 64
 
 
 def is_default(bucket_bytes: int) -> bool:
@@ -29,17 +29,17 @@ def is_default(bucket_bytes: int) -> bool:
 
 def least_bytes(link: LinkSpeed, *, overlaps: bool = True) -> int:
     """Returns the smallest bucket that suits the link. overlaps: a collective can begin while an earlier one waits."""
-    round_trips = _ROUND_TRIPS if overlaps else _ROUND_TRIPS_IN_TURN
+    round_trips = _ROUND_TRIPS if overlaps else _SERIAL_ROUND_TRIPS
     return int(min(max(link.rate * link.round_trip * round_trips, MIB), DEFAULT_BYTES))
 
 
 def bucket_bytes(model_bytes: int, least: int = MIB, *, is_cpu: bool = True) -> int:
     """Returns the bucket size for a model of `model_bytes`. least: the lower limit, from least_bytes()."""
-    return max(min(model_bytes // _BUCKETS, _MOST_ON_CPU if is_cpu else DEFAULT_BYTES), least)
+    return max(min(model_bytes // _TARGET_BUCKETS, _MAX_CPU_BYTES if is_cpu else DEFAULT_BYTES), least)
 
 
 def auto_bytes(model_bytes: int, latency_seconds: float, most: int) -> int:
-    """Returns the size of the buckets of "auto" that bucket_bytes() does not size.
+    """Returns the bucket size under "auto" where bucket_bytes() does not apply, as for dense buckets.
 
     It is an eighth of the model on a link of low latency, and otherwise `most`.
     """

@@ -14,7 +14,7 @@ from .compression import COMPRESSED_TYPES, Compression
 # From two bits on, ordinary gradients leave far shorter residuals than these.
 _BOUND, _FINE_BOUND = 2.0, 0.25  # The second is for eight bits and more.
 _SIGN_BOUND = 256.0  # Signs carry a large element only once the residual has raised the scale of its whole block.
-_SAMPLE = 4096  # So many elements show a codec's bits.
+_SAMPLE_SIZE = 4096  # So many elements show a codec's bits.
 
 # From two bits on, Elias adds this share of the residual, and keeps the rest for later. That spreads each error over
 # several steps, so that it inflates Adam's second moment less.
@@ -53,7 +53,7 @@ def rule_for(codec: Codec) -> FeedbackRule:
         return FeedbackRule(_SIGN_BOUND)
     if isinstance(codec, Elias) and not codec.wants_rotation:
         return FeedbackRule(_BOUND, _FED_SHARE)
-    is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE) >= _SAMPLE
+    is_fine = codec.encodes_alone and codec.core.most_bytes(_SAMPLE_SIZE) >= _SAMPLE_SIZE
     return FeedbackRule(_FINE_BOUND if is_fine else _BOUND)
 
 

@@ -12,7 +12,7 @@ from ...errors import PeerFailed
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
 # buffers of the exchange are smaller. docs/performance/training.md has the losses.
 FRAGMENTS = 4
-_RATIO, _MOST_PEERS = 0.135, 3  # A host sends its entries to all peers, so up to four hosts send 50 times fewer bytes.
+_RATIO, _MAX_PEERS = 0.135, 3  # A host sends its entries to all peers, so up to four hosts send 50 times fewer bytes.
 
 
 def fragment_of(tensor: Any, step: int) -> Any:
@@ -36,7 +36,7 @@ def start_mean(comm: Communicator, changes: Any, codec: Codec | None, feedback: 
     ranks, and HostMean must share it.
     """
     by_host = _sends_by_host(comm)
-    codec = codec or TileTopK(_RATIO / min(max(senders_of(comm) - 1, 1), _MOST_PEERS))
+    codec = codec or TileTopK(_RATIO / min(max(senders_of(comm) - 1, 1), _MAX_PEERS))
     return comm.allreduce(
         changes,
         op="avg",
@@ -53,7 +53,8 @@ def start_mean(comm: Communicator, changes: Any, codec: Codec | None, feedback: 
 class HostMean:
     """Averages among the ranks of this rank's host, in shared memory.
 
-    A rank that kept its whole host's error in its weights would be several times too far ahead there, and overshoot.
+    Error reset uses it to share a host's compression error. A rank that kept the whole host's error in its own weights
+    would move those elements several times too far.
     """
 
     def __init__(self) -> None:
@@ -69,7 +70,7 @@ class HostMean:
 
     @property
     def has_neighbours(self) -> bool:
-        """Whether other ranks have a part in what this rank's host sends."""
+        """Whether other ranks on this host contribute to the host's payload."""
         return self._host is not None and self._host.size > 1
 
     def of(self, values: Any, out: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Error feedback under torch.amp.GradScaler, whose gradients change their unit and whose steps may be skipped."""
+"""Error feedback under torch.amp.GradScaler, whose loss scale changes and whose steps may be skipped."""
 
 import math
 from collections.abc import Container, Iterable, Sequence
@@ -18,7 +18,7 @@ from ...runtime.torch_internals.grad_scaler import (
 
 
 class LossScaling:
-    """Follows the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps."""
+    """Tracks the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps."""
 
     def __init__(self) -> None:
         watch_scalers()

@@ -26,7 +26,7 @@ from .zero_weights import Zeros, ZeroWeights, as_stored
 
 
 def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Orders a bucket's parameters. Those that are too narrow for low rank lie together, and so share a call."""
+    """Orders a bucket's parameters so that those too narrow for low rank are adjacent and share one all-reduce."""
     codec: Any = compression.codec
     if not codec.has_encoded_factors:
         return list(parameters)

@@ -12,7 +12,7 @@ from ...comm import Communicator
 class CommonFlags:
     """Finds the flags that all ranks have set in every exchange since restart().
 
-    Beside an exchange, the ranks combine one bit for each flag that is left, and send nothing once none is.
+    In each exchange, the ranks AND one bit for each flag that is still set. Once no flag is set, they send nothing.
     """
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class CommonFlags:
         self._work: Any = None
 
     def restart(self) -> None:
-        """The next exchange considers all flags again. All ranks call it between the same two exchanges."""
+        """Makes the next exchange consider all flags again. All ranks call it between the same two exchanges."""
         self._is_first = True
 
     def post(self, comm: Communicator, find: Callable[[], np.ndarray]) -> None:
@@ -48,7 +48,10 @@ class CommonFlags:
 
 
 class MaskedWeights(CommonFlags):
-    """Flags where a mean and its residual must be cleared, because the codec has no code for zero, as Sign has none."""
+    """Finds the weights that are zero and unchanged on all ranks, for codecs that cannot encode zero, such as Sign.
+
+    The mean and the residual must be cleared at these weights.
+    """
 
     def start(self, comm: Communicator, codec: Codec | None, find: Callable[[], np.ndarray]) -> None:
         """Starts the exchange of flags, unless the codec preserves zeros. Collective.

@@ -1,4 +1,4 @@
-"""Keeps two compressed buckets under way at once between machines.
+"""Keeps two compressed buckets in flight at once between machines.
 
 A communicator runs one collective at a time, and all ranks must start them in one order. So some go to a duplicate,
 which has its own thread and stream: every second bucket of a GPU, which then encodes one while another travels, or all
@@ -25,9 +25,9 @@ class BucketOverlap:
         self.unfinished: list[Any] = []  # These are the LowRankWorks, in the order of their starts.
 
     def open(self, comm: Communicator, gradients: Any) -> None:
-        """Makes the duplicate once, if these gradients gain by it. Collective, and then it blocks.
+        """Duplicates the communicator once, if these gradients benefit. In that case it is collective, and blocks.
 
-        It is not for ranks that may be lost or join, which is followed on one communicator only.
+        Do not call it if ranks may be lost or join, since recovery handles only one communicator.
         """
         if self._pair or self._codec is None or not is_networked(comm):
             return
@@ -41,7 +41,7 @@ class BucketOverlap:
     def channel_for(self, channel: Channel, bucket: int) -> Channel:
         """Returns the channel for this bucket number.
 
-        The first uses `channel`, so a peer's differing call is detected.
+        The first bucket always uses `channel`, so that a peer that calls another collective there is detected.
         """
         return (self._duplicate() if bucket % 2 and self._alternates else None) or channel
 
@@ -53,7 +53,7 @@ class BucketOverlap:
         return duplicate
 
     def send_ready(self) -> None:
-        """Starts the long factors whose short ones have arrived.
+        """Starts the second all-reduce (long factors) of each low-rank bucket whose first all-reduce has finished.
 
         It never waits, since another rank may start a bucket only in step(), after a collective of the script's own.
         """
@@ -63,7 +63,7 @@ class BucketOverlap:
             work.send_long(self._duplicate())
 
     def finish(self) -> None:
-        """Ends all low-rank buckets. The first are multiplied out while the last travel."""
+        """Finishes all low-rank buckets. Earlier buckets' factors are multiplied while later ones are in flight."""
         works, self.unfinished = self.unfinished, []
         for work in works:
             work.send_long(self._duplicate())

@@ -1,4 +1,4 @@
-"""Drives the gradients of every front end from their buckets to the collective."""
+"""Passes the gradient buckets of every front end through compression to the collective."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Reducer:
     same "auto" make one choice for the whole step.
 
     compression: None compresses nothing.
-    channel: may be left for connect().
+    channel: the communicator or process group; it may be given later to connect().
     is_hook: the front end ends a pass without waiting for its buckets, and does not see the optimizer's step.
     is_numpy: the arrays are NumPy's, so there is no GradScaler to watch, and no rotation.
     can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
@@ -119,20 +119,23 @@ class Reducer:
             from .zero_weights import ZeroWeights
 
             self._zeros = self._zeros or ZeroWeights()
-            return self._mean(LowRankMean, view).start(self.channel, self.overlap, self._zeros, bucket, encoding)
+            return self._averager_for(LowRankMean, view).start(
+                self.channel, self.overlap, self._zeros, bucket, encoding
+            )
         channel = self.overlap.channel_for(self.channel, bucket.number)
         if codec.needs_matrices:
             return self._start_powersgd(channel, bucket, encoding)
         if self._rotates(codec) and bucket.matrices:
             from .rotated_mean import RotatedMean
 
-            return self._mean(RotatedMean, view).start(channel, bucket, encoding)
+            return self._averager_for(RotatedMean, view).start(channel, bucket, encoding)
         return bucket.send(channel, wait=wait, **encoding)
 
     def _start_powersgd(self, channel: Channel, bucket: Bucket, encoding: dict[str, Any]) -> Any:
         """Starts a PowerSGD mean.
 
-        A hook also waits for it: all ranks must start its second all-reduce at the same place, which can only be here.
+        For a hook front end it also waits: all ranks must start the second all-reduce at the same point, and a hook has
+        no later one.
         """
         work = start_powersgd(channel, bucket.matrices, encoding)
         if not self._is_hook:
@@ -143,7 +146,7 @@ class Reducer:
     def _rotates(self, codec: Codec) -> bool:
         return codec.wants_rotation and not self._is_numpy
 
-    def _mean[Mean: (LowRankMean, RotatedMean)](self, kind: type[Mean], view: View) -> Mean:
+    def _averager_for[Mean: (LowRankMean, RotatedMean)](self, kind: type[Mean], view: View) -> Mean:
         if view not in self._means:
             self._means[view] = kind(view.layout)
         mean: Mean = self._means[view]
@@ -152,12 +155,12 @@ class Reducer:
     # A pass.
 
     def note_gradient(self) -> None:
-        """Records the GradScaler. It must be called in a backward pass, where that can be found."""
+        """Records the active GradScaler. Call it during a backward pass, the only time that the scaler can be found."""
         if self._scaling:
             self._scaling.note_pass()
 
     def begin_pass(self, scale: float | None = None) -> None:
-        """Brings the state to the scale of the gradients. Further calls before end_pass() do nothing.
+        """Rescales the residuals to the gradients' loss scale. Further calls before end_pass() do nothing.
 
         scale: the loss scale of a front end that has no GradScaler, and sends nothing of a step that overflows.
         """
@@ -210,7 +213,7 @@ class Reducer:
     # A step.
 
     def count_step(self, view: View | None = None) -> None:
-        """Advances the step of schedules and random numbers: the common one, or that of a bucket with its own."""
+        """Advances the step counter for schedules and random numbers: the view's if given, otherwise the shared one."""
         (view or self.store).step += 1
 
     def end_step(self) -> None:
@@ -232,9 +235,9 @@ class Reducer:
         return self.auto is not None and self.auto.choice == AVERAGING[0]
 
     def note_bucket(self, contents: Contents, number: int | None) -> Callable[[], None]:
-        """Tells "auto" that a bucket's collective starts. Any thread calls the result at its end.
+        """Tells "auto" that a bucket's collective starts. Returns a function that any thread calls when it ends.
 
-        number: its place in the pass. None only times it, for a pass that not all ranks may have.
+        number: the bucket's index in the pass. With None the bucket is only timed, for a pass that some ranks may skip.
         """
         assert self.auto
         if number is not None:
@@ -251,7 +254,10 @@ class Reducer:
         describe: Callable[[Workload], Workload] = lambda work: work,
         channel: Channel | None = None,
     ) -> None:
-        """Lets "auto" compress the first step, which sends these buckets after those noted. It may be collective."""
+        """Lets "auto" choose a codec for the first step, before it is sent. It may be collective.
+
+        buckets: the step's buckets, other than those already reported by note_bucket().
+        """
         assert self.auto
         if self.auto.is_undecided and (buckets := [*self.auto.noted(), *buckets]):
             work = self._workload(buckets, describe)
@@ -270,13 +276,12 @@ class Reducer:
         repeat: Callable[[Any], Any] = lambda work: work(),
         channel: Channel | None = None,
     ) -> None:
-        """Lets "auto" choose the codec of the next pass. Now and then it is collective.
+        """Lets "auto" choose the codec of the next pass. Collective in the steps where it decides.
 
-        A step is over when a reducer that has sent in it calls this. So it serves after an optimizer's step, and also
-        before each pass of hooks that share a choice.
-
-        describe: adds what only the front end knows. repeat: runs collective work, and again if ranks are lost in it.
-        channel: is measured in place of the reducer's own.
+        The call ends the current step if this reducer has sent a bucket in it. So it can be called after an optimizer's
+        step, and also before each pass of hooks that share a choice.
+        describe: adds to the Workload what only the front end knows. repeat: runs collective work, and repeats it if
+        ranks are lost. channel: is measured in place of the reducer's own.
         """
         auto = self.auto
         assert auto
@@ -309,7 +314,7 @@ class Reducer:
             from .rotated_mean import RotatedMean
 
             for view in self.store.views:
-                self._mean(RotatedMean, view).broadcast(comm, view, root)
+                self._averager_for(RotatedMean, view).broadcast(comm, view, root)
 
     def state_dict(self, *, has_scale: bool = True) -> dict[str, Any]:
         """Returns the entry "feedback": what a run needs besides its residuals to continue as it would have.
@@ -324,7 +329,7 @@ class Reducer:
         return {"auto": self.auto.state_dict()} if self.auto else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes what read_entry() returned, or {} for a new run, after unscaled residuals have been loaded."""
+        """Loads the result of read_entry(), or {} for a new run. Call it after loading the unscaled residuals."""
         self._restore_own_state = None
         if not self._rolls_back:
             self.store.rescale(state.get("scale"))

@@ -27,9 +27,10 @@ _FIRST_STEPS = (1, 2, 4, 8)
 
 
 class RotatedMean:
-    """Averages the buckets of one layout.
+    """Averages the buckets of one layout, rotating each matrix before it is encoded.
 
-    The sketches are the factors of the bucket's view, which checkpoints and retries follow. Residuals are kept rotated.
+    The sketches that define the rotations are stored as the factors of the bucket's view, so checkpoints and retries
+    include them. Residuals are kept rotated.
     """
 
     def __init__(self, layout: Layout) -> None:

@@ -1,7 +1,8 @@
 """Orthogonal transforms that gather most of a gradient's energy in a few of its rows and columns.
 
-The other elements are then small, so the same bits buy a finer step. Every rank computes the same bits here on any
-processor, since nothing but the compiled kernels adds or multiplies. docs/internals/compression.md has the method.
+The other elements are then small, so the same bits allow a finer quantization step. Every rank computes the same bits
+here on any processor, since nothing but the compiled kernels adds or multiplies. docs/internals/compression.md has the
+method.
 """
 
 import math
@@ -18,7 +19,7 @@ from ...base.formats import check_version
 VERSION = 1  # The version of a sketch, which is stored in its first element.
 DIRECTIONS = 16
 _SKETCH_DECAY = 0.5  # A sketch keeps this share of the one before.
-_LEAST_MAGNITUDE = 2.0**-40  # Smaller numbers could depend on whether a thread flushes subnormal ones to zero.
+_MIN_MAGNITUDE = 2.0**-40  # Smaller numbers could depend on whether a thread flushes subnormal ones to zero.
 
 
 def _add_product(out: torch.Tensor, a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -> torch.Tensor:
@@ -126,11 +127,11 @@ def _sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before:
         _product(mean, _product(mean, right), is_transposed=True).cpu().numpy(),
     )
     largest = [np.abs(side).max() for side in sides]
-    if not all(_LEAST_MAGNITUDE**2 < each < np.inf for each in largest):
+    if not all(_MIN_MAGNITUDE**2 < each < np.inf for each in largest):
         return None
     # All steps weigh the same, whatever their loss scale, and also one with a spike.
     found = np.concatenate([side / each for side, each in zip(sides, largest, strict=True)]) + before
-    found[np.abs(found) < _LEAST_MAGNITUDE] = 0
+    found[np.abs(found) < _MIN_MAGNITUDE] = 0
     header = np.zeros_like(found[:1])
     header[0, 0] = VERSION
     return np.concatenate([header, found])

@@ -200,8 +200,7 @@ def _abbreviated(names: Collection[str]) -> str:
 def inherited(rank: int, ranks: int, states: Sequence[dict[str, Any]], key: str) -> dict[str, torch.Tensor]:
     """Returns the saved tensors that rank `rank` of `ranks` takes over, by parameter name.
 
-    They are the sums over the saved ranks that equal it modulo `ranks`, weighted so that the mean over ranks stays the
-    same.
+    Each is the sum over the saved ranks r with r % ranks == rank, weighted so that the mean over ranks is unchanged.
     """
     mine = (state for state in states if heir_of(state["rank"], range(ranks)) == rank)
     return _weighted_sum((state[key], ranks / state["ranks"]) for state in mine)

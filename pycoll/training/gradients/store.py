@@ -31,9 +31,10 @@ _Progress = tuple[int, dict[str, Any]]  # a view's step and factors
 
 
 class View:
-    """The state of the parameters of one collective, which updates it in place.
+    """The error feedback state (residuals, velocities, factors) of one collective, which updates it in place.
 
-    on_host: the arrays of a FlatLayout begin in host memory, where zeros take none, wherever the parameters are.
+    on_host: allocates the arrays of a FlatLayout in host memory even for GPU parameters. Untouched zeros use no memory
+    there.
     """
 
     def __init__(self, layout: Layout, dtypes: Mapping[Kind, torch.dtype], *, on_host: bool = False) -> None:
@@ -171,7 +172,7 @@ class FeedbackStore:
         return view
 
     def retire(self, view: View) -> None:
-        """Ends a view. The state of its parameters is kept for their next one."""
+        """Removes a view, and keeps the state of its parameters for the next view that includes them."""
         self.views.remove(view)
         for key in view.layout.keys:
             del self._view_of[key]
@@ -180,9 +181,9 @@ class FeedbackStore:
         self._factors.update(_factors_by_key(view.layout, view.feedback.factors))
 
     def evict(self, keys: Iterable[Any]) -> None:
-        """Retires the views that have one of these, and keeps their state in host memory until its next view.
+        """Retires the views that contain any of `keys`, and moves their state to host memory until a new view uses it.
 
-        A caller that drops those views first then never has two residuals on a GPU. It waits for the GPU.
+        If the caller drops its references to those views first, a GPU never holds two residuals. It waits for the GPU.
         """
         for view in {id(view): view for key in keys if (view := self._view_of.get(key))}.values():
             view.arrays = {kind: array.cpu() for kind, array in view.arrays.items()}
@@ -278,13 +279,13 @@ class FeedbackStore:
                 step=self.step,
             )
         self.scale = scale
-        for tensor in self._scaled():
+        for tensor in self._scaled_tensors():
             tensor.mul_(scale)
 
     def commit(self) -> None:
         """Ends a pass whose results are finite, and unscales the state."""
         assert self.scale is not None
-        for tensor in self._scaled():
+        for tensor in self._scaled_tensors():
             tensor.div_(self.scale)
         self.scale = None
 
@@ -316,9 +317,9 @@ class FeedbackStore:
         self.scale, self._snapshot = None, None
 
     def rescale(self, scale: float | None) -> None:
-        """Brings the state to the loss scale of the next gradients. It is the alternative to begin() and commit()."""
+        """Rescales the state to the loss scale of the next gradients. It is the alternative to begin() and commit()."""
         factor, self.scale = (scale or 1.0) / (self.scale or 1.0), scale
-        for tensor in self._scaled() if factor != 1 else ():
+        for tensor in self._scaled_tensors() if factor != 1 else ():
             for part in used_parts(tensor):
                 part *= factor
 
@@ -335,14 +336,14 @@ class FeedbackStore:
             return
         before, self._scale, payloads = self._scale, scale, _core.Payloads(scale)
         factor = scale if before is None else (scale / before).masked_fill_(scale < before, 0)
-        for tensor in self._scaled():
+        for tensor in self._scaled_tensors():
             payloads.rescale(tensor, factor)
 
     def is_on(self, device: torch.device) -> bool:
         """Returns whether all state is on this device, and contiguous."""
-        return all(tensor.device == device and tensor.is_contiguous() for tensor in self._scaled())
+        return all(tensor.device == device and tensor.is_contiguous() for tensor in self._scaled_tensors())
 
-    def _scaled(self) -> list[torch.Tensor]:
+    def _scaled_tensors(self) -> list[torch.Tensor]:
         return [*self.tensors(), *self.dense_velocities.values()]
 
 

@@ -35,7 +35,7 @@ def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None,
     if (
         rank == 0
         and compression is not None
-        and _holds_back(compression.codec)
+        and _defers_gradients(compression.codec)
         and any(map(compression.takes, parameters))
     ):
         warnings.warn(
@@ -47,6 +47,6 @@ def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None,
         )
 
 
-def _holds_back(codec: Codec) -> bool:
+def _defers_gradients(codec: Codec) -> bool:
     """True if the codec leaves elements, or their magnitudes, to later steps. A ratio of 1 sends all of them."""
     return codec.is_sign_only or getattr(codec, "ratio", 0 if codec.is_sparse else 1) != 1

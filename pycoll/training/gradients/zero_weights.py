@@ -13,9 +13,10 @@ _STRAY_ZEROS = {4: 2.0**-16, 2: 2.0**-12}
 
 
 class Zeros(NamedTuple):
-    """Describes the zero weights of a matrix. is_mask: factors would give some of them a gradient.
+    """Describes the zero weights of a matrix.
 
-    rows: otherwise the rows that are all zero, such as a table's for padding, if there are any. Factors keep those.
+    is_mask: the zeros look like a mask, to which low-rank factors would give a gradient.
+    rows: otherwise the all-zero rows, if any, such as an embedding's padding row. Factors keep those rows at zero.
     """
 
     number: int

@@ -94,7 +94,7 @@ def warn_of_loss(caller: str, rank: int, what: str) -> None:
 
 
 def check_residuals(caller: str, rank: int, ranks: int, states: Sequence[State]) -> None:
-    """Warns unless states of error feedback have all that `rank` of `ranks` is to take over."""
+    """Warns if the saved states lack residuals that rank `rank` of `ranks` should take over."""
     if any(state["residuals"] for state in states):
         lacking = set(range(rank, states[0]["ranks"], ranks)) - {state["rank"] for state in states}
         warn_of_residuals(caller, rank, lacking)

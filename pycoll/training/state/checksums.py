@@ -1,4 +1,4 @@
-"""Checksums of weights that should be bitwise equal on all ranks, and what follows when they are not."""
+"""Checksums of weights that should be bitwise equal on all ranks, and the repair or error when they differ."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Checksums:
         self.reset()
 
     def reset(self) -> None:
-        """Restarts the interval. All ranks call it at the same step, so that new ranks count as the others do."""
+        """Restarts the interval. All ranks call it at the same step, so that joined ranks have the same count."""
         self.may_differ = False  # All ranks know that the tensors must be compared.
         self._interval = INTERVAL
         self._steps = 1  # The checksums are then ready in the step before a comparison.
@@ -95,10 +95,10 @@ def divergence(
 
 
 def rounding_of(epsilon: float) -> float:
-    """Returns the share of a tensor's magnitude by which replicas may differ through rounding. epsilon: of its type.
+    """Returns the relative difference that rounding may cause between replicas. epsilon: the dtype's machine epsilon.
 
-    1e-4 is a last bit of float32 in each step of the longest interval. A type of 16 bits is rounded from float32, so
-    that its own last bit seldom differs.
+    1e-4 allows one float32 rounding error in each step of the longest interval between checks. A 16-bit value is
+    rounded from float32, so its own last bit seldom differs.
     """
     return max(1e-4, 2 * epsilon)
 

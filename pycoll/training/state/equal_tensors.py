@@ -1,4 +1,4 @@
-"""Spares a slow link the tensors of a broadcast that all ranks have already, such as a pretrained model."""
+"""Skips the tensors of a broadcast that all ranks already have, such as a pretrained model, to spare a slow link."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -11,12 +11,11 @@ import torch
 from ..._core import block_digest
 from ...comm.channel import Channel
 
-# These are bytes.
-_LEAST_TENSOR, _LEAST_TOTAL = 256, 32 << 10  # Smaller tensors and broadcasts are sent without comparing.
+_MIN_TENSOR_BYTES, _MIN_TOTAL_BYTES = 256, 32 << 10  # Smaller tensors and broadcasts are sent without comparing.
 _CHEAP_BYTES = 32 << 20  # So much is compared in milliseconds, which is not worth timing the link for.
 _CHUNK = 16 << 20  # So much of a GPU's tensor is in host memory at a time.
 _SAMPLE_DIVISOR = 64  # The link is timed with one byte in so many.
-_LEAST_SPEEDUP = 2.0  # Comparing must be so many times as fast as sending.
+_MIN_SPEEDUP = 2.0  # Comparing must be so many times as fast as sending.
 _FIRST_PAUSE, _LONGEST_PAUSE = 8, 1024  # Where it was not, comparing is retried after so many broadcasts.
 
 Send = Callable[[list[torch.Tensor]], object]
@@ -24,7 +23,10 @@ Send = Callable[[list[torch.Tensor]], object]
 
 @dataclass
 class _History:
-    """Records whether comparing has paid for broadcasts of the same sizes. `resumes` is the next call that compares."""
+    """Records whether comparing tensors was faster than sending them, in broadcasts of the same sizes.
+
+    resumes: the number of the next call that compares.
+    """
 
     calls: int = 0
     resumes: int = 0
@@ -40,9 +42,9 @@ class EqualTensors:
 
     def broadcast(self, comm: Channel, tensors: Sequence[torch.Tensor], send: Send) -> None:
         """Has the effect of send(tensors), but may skip those that all ranks have already. Collective."""
-        large = [each for each in tensors if is_plain(each) and each.nbytes >= _LEAST_TENSOR]
+        large = [each for each in tensors if is_plain(each) and each.nbytes >= _MIN_TENSOR_BYTES]
         sizes, done = tuple(each.nbytes for each in large), []
-        if sum(sizes) >= _LEAST_TOTAL:
+        if sum(sizes) >= _MIN_TOTAL_BYTES:
             history = self._histories.setdefault(sizes, _History())
             history.calls += 1
             if history.calls == 1:
@@ -61,10 +63,10 @@ class EqualTensors:
 def _compare_again(comm: Channel, large: list[torch.Tensor], send: Send, history: _History) -> list[torch.Tensor]:
     """Returns the equal tensors of a recurring broadcast, such as that of DDP's buffers.
 
-    It times comparing against sending, and pauses the comparisons if they do not pay.
+    It times comparing against sending, and pauses the comparisons if they save no time.
     """
     comparing, equal = _timed(large, lambda: _equal_on_all_ranks(comm, large))
-    if sum(each.nbytes for each in equal) < _LEAST_TOTAL:
+    if sum(each.nbytes for each in equal) < _MIN_TOTAL_BYTES:
         history.pays = False
     elif not history.pays:
         history.pays = _is_comparing_faster(comm, comparing, _timed(large, lambda: send(equal))[0])
@@ -88,7 +90,7 @@ def _is_comparing_faster(comm: Channel, comparing: float, sending: float) -> boo
     The shortest comparison counts, since its rank has waited for none, and the longest broadcast.
     """
     least, most = comm.allreduce(np.array([-comparing, sending]), "max")
-    return bool(-least * _LEAST_SPEEDUP < most)
+    return bool(-least * _MIN_SPEEDUP < most)
 
 
 def _timed(tensors: list[torch.Tensor], call: Callable[[], Any]) -> tuple[float, Any]:

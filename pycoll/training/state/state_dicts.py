@@ -32,7 +32,7 @@ class Entries:
     def __init__(self, operation: str, state: Any, rank: int | None = None, prefix: str = "") -> None:
         self._operation, self._rank, self._prefix = operation, rank, prefix
         if not isinstance(state, Mapping):
-            raise self.damaged(f"{repr(prefix[:-1]) if prefix else 'it'} is {_described(state)}, wanted a dict")
+            raise self.damaged(f"{repr(prefix[:-1]) if prefix else 'it'} is {_describe(state)}, wanted a dict")
         self.state = state
 
     def versioned(self, newest: int = VERSION) -> Entries:
@@ -60,14 +60,14 @@ class Entries:
 
     def whole(self, key: Any, least: int = 0) -> int:
         """Returns the entry `key`, which must be a whole number of at least `least`."""
-        if not _is_whole(got := self.get(key)) or got < least:
+        if not _is_integer(got := self.get(key)) or got < least:
             raise self.wrong(key, f"a whole number of at least {least}")
         return int(got)
 
     def wholes(self, key: Any, below: int) -> list[int]:
         """Returns the entry `key`, which must be a list of whole numbers from 0 to `below` - 1."""
         got = self.get(key)
-        if not isinstance(got, (list, tuple)) or not all(_is_whole(each) and 0 <= each < below for each in got):
+        if not isinstance(got, (list, tuple)) or not all(_is_integer(each) and 0 <= each < below for each in got):
             raise self.wrong(key, f"a list of whole numbers from 0 to {below - 1}")
         return [int(each) for each in got]
 
@@ -96,14 +96,14 @@ class Entries:
 
     def wrong(self, key: Any, wanted: str) -> InvalidArgument:
         """Returns the error for an entry that is not what is `wanted`."""
-        return self.damaged(f"'{self._prefix}{key}' is {_described(self.state[key])}, wanted {wanted}")
+        return self.damaged(f"'{self._prefix}{key}' is {_describe(self.state[key])}, wanted {wanted}")
 
 
-def _is_whole(got: Any) -> bool:
+def _is_integer(got: Any) -> bool:
     return isinstance(got, Integral) and not isinstance(got, bool)
 
 
-def _described(got: Any) -> str:
+def _describe(got: Any) -> str:
     if hasattr(got, "shape") and hasattr(got, "dtype"):
         return f"{str(got.dtype).removeprefix('torch.')}{list(got.shape)}"
     return repr(got)[:40] if got is None or isinstance(got, (Real, str)) else f"a {type(got).__name__}"

@@ -25,7 +25,8 @@ State = dict[str, Any]
 def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state: bool = False) -> State:
     """Marks an optimizer's state as differing by rank, as per_rank() does, in a form that get_state_dict() keeps.
 
-    parameters: given if they and the wrapped optimizer's state differ between ranks. has_own_state: only that does.
+    parameters: given if both the parameters and the wrapped optimizer's state differ between ranks. has_own_state: the
+    wrapped optimizer's state differs between ranks, but the parameters do not.
     """
     if (options := get_state_dict_options()) is None:
         return per_rank(state, parameters)
@@ -48,7 +49,10 @@ def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state
 
 
 def pack_optional(state: State, key: str) -> State:
-    """Packs a torch optimizer's state whose extra entry `key` a checkpoint may lack. All ranks have the same."""
+    """Packs an optimizer's state so that torch can also load a checkpoint that lacks its extra entry `key`.
+
+    The state is the same on all ranks.
+    """
     if get_state_dict_options() is None:
         return {**state, key: per_rank({**state[key], OPTIONAL: True})}
     return pack(state)

@@ -20,7 +20,7 @@ from .sender import Sender
 from .tensors import tensors_of
 from .transfer import Transfer
 
-_NAME = "broadcast_weights"
+_CALLER = "broadcast_weights"
 _STATES = {
     "old": "the old weights",
     "new": "the new weights",
@@ -64,19 +64,24 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
         if isinstance(comm, ContinuingCommunicator):
             return call.run_among_survivors(comm)
         if not isinstance(comm, Communicator):
-            raise InvalidArgument(f"{_NAME}: comm is {comm!r}, wanted a communicator or a group of the pycoll backend")
+            raise InvalidArgument(
+                f"{_CALLER}: comm is {comm!r}, wanted a communicator or a group of the pycoll backend"
+            )
         return call.run(comm)
     except BaseException as error:
         vars(error)["weights"] = call.state
         if isinstance(error, Error) and not isinstance(error, (InvalidArgument, MismatchError)):
-            error.args = (f"{_NAME}: {str(error).removeprefix(f'{_NAME}: ')}; this rank has {_STATES[call.state]}",)
+            error.args = (f"{_CALLER}: {str(error).removeprefix(f'{_CALLER}: ')}; this rank has {_STATES[call.state]}",)
         elif call.state == "mixed":
-            log.warning("%s: after %r this rank has %s", _NAME, error, _STATES[call.state])
+            log.warning("%s: after %r this rank has %s", _CALLER, error, _STATES[call.state])
         raise
 
 
 class _Call:
-    """One call of broadcast_weights(). `state`, a key of _STATES, persists when survivors repeat an attempt."""
+    """One call of broadcast_weights().
+
+    `state` says which weights this rank has ("old", "new" or "mixed"), and persists when survivors retry the call.
+    """
 
     def __init__(self, weights: Any, root: int, key: str | None) -> None:
         self._weights, self._root, self._key = weights, root, key
@@ -100,7 +105,7 @@ class _Call:
             return 0
         transfer, role = Transfer(comm, self._root, blocks), None
         try:
-            role = self._role(comm, key, blocks)
+            role = self._make_sender_or_receiver(comm, key, blocks)
             missing = transfer.run(role)
         except BaseException as error:
             if not isinstance(error, (PeerFailed, Timeout, PartitionLost)):
@@ -130,25 +135,25 @@ class _Call:
 
     def _agree(self, comm: Communicator) -> tuple[object, list[Block]]:
         """Returns the key of the root's copy, and blocks that have the same sizes on all ranks."""
-        with agreement(comm, _NAME) as facts:
-            facts["root"] = self._root = check_whole(_NAME, "root", self._root, 0, comm.size - 1)
+        with agreement(comm, _CALLER) as facts:
+            facts["root"] = self._root = check_whole(_CALLER, "root", self._root, 0, comm.size - 1)
             if comm.rank == self._root:
                 self.state = "new"
             if not isinstance(self._key, str | None):
-                raise InvalidArgument(f"{_NAME}: key is {self._key!r}, wanted a string or None")
+                raise InvalidArgument(f"{_CALLER}: key is {self._key!r}, wanted a string or None")
             facts["key"] = repr(self._key)
             tensors = tensors_of(self._weights, writable=comm.rank != self._root)
             layout = tuple((f"'{tensor.name}'", tensor.description) for tensor in tensors)
             facts.update(layout)
         ties = ties_of(tensors)
         groups = tied_groups(len(tensors), comm.allgather_object(ties))
-        with agreement(comm, _NAME):
+        with agreement(comm, _CALLER):
             blocks = blocks_of(tensors, groups, ties)
             if comm.rank == self._root and (unequal := next((each for each in blocks if not each.views_agree()), None)):
-                raise MismatchError(f"{_NAME}: {unequal.name} are tied on a receiver, but differ on the root")
+                raise MismatchError(f"{_CALLER}: {unequal.name} are tied on a receiver, but differ on the root")
         return layout if self._key is None else self._key, blocks
 
-    def _role(self, comm: Communicator, key: object, blocks: list[Block]) -> Sender | Receiver:
+    def _make_sender_or_receiver(self, comm: Communicator, key: object, blocks: list[Block]) -> Sender | Receiver:
         senders, sizes = lineage_of(comm).weight_senders, [block.nbytes for block in blocks]
         if key in senders and (comm.rank != self._root or senders[key].sizes != sizes):
             del senders[key]

@@ -26,16 +26,16 @@ class Receiver:
         """Applies the delta of block i if its old digest matches. It must be called for every block, in order."""
         block = self._blocks[i]
         self._wanted.append(delta.new)
-        if delta.patch and self._has(i, delta.old):
+        if delta.patch and self._has_digest(i, delta.old):
             block.patch(delta.patch, 1, delta.new)
-            self._record(partial(block.patch, delta.patch, -1, delta.old), len(delta.patch))
+            self._log_undo(partial(block.patch, delta.patch, -1, delta.old), len(delta.patch))
             self._current[i] = block.digests()
 
     def replace(self, i: int, content: np.ndarray) -> None:
         block = self._blocks[i]
         if self._log_bytes_left >= 0:
             saved = block.save()
-            self._record(partial(block.restore, saved), len(saved) * block.nbytes)
+            self._log_undo(partial(block.restore, saved), len(saved) * block.nbytes)
         block.write(content)
         self._current[i] = block.digests()
 
@@ -44,13 +44,13 @@ class Receiver:
         for i, (block, digest) in enumerate(zip(self._blocks, self._wanted, strict=False)):
             if block.is_shared and set(self._current[i]) != {digest}:  # Another receiver may have finished it since.
                 self._current[i] = block.digests()
-        return [not self._has(i, digest) for i, digest in enumerate(self._wanted)]
+        return [not self._has_digest(i, digest) for i, digest in enumerate(self._wanted)]
 
     def is_complete(self) -> bool:
         return len(self._wanted) == len(self._blocks) and not any(self.missing())
 
     def raise_versions(self) -> None:
-        """Makes autograd refuse the graphs of tensors that the update has changed."""
+        """Increments the version counters of changed tensors, so that autograd rejects graphs of their old values."""
         for block, old, new in zip(self._blocks, self._old, self._wanted, strict=False):
             for tensor in block.tensors if set(old) != {new} else ():
                 # BatchNorm saves its statistics even if its gradient ignores them, and updates them without a version.
@@ -63,11 +63,11 @@ class Receiver:
             self._log.pop()()
         return all(block.digests() == old for block, old in zip(self._blocks, self._old, strict=True))
 
-    def _has(self, i: int, digest: int) -> bool:
+    def _has_digest(self, i: int, digest: int) -> bool:
         block = self._blocks[i]
         return set(block.digests() if block.may_overlap else self._current[i]) == {digest}
 
-    def _record(self, undo: Callable[[], None], nbytes: int) -> None:
+    def _log_undo(self, undo: Callable[[], None], nbytes: int) -> None:
         self._log.append(undo)
         self._log_bytes_left -= nbytes
         if self._log_bytes_left < 0:

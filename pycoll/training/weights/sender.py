@@ -36,7 +36,7 @@ class Sender:
         return np.concatenate([self.content([i]) for i in batch])
 
     def deltas(self, blocks: Sequence[Block]) -> Iterator[Delta]:
-        """Yields the Delta of each block, and brings the copy up to date."""
+        """Yields the Delta of each block, and updates the root's copy."""
         scratch = np.empty(BLOCK_BYTES // 2, np.uint8)
         for i, block in enumerate(blocks):
             copy, old, length = self.content([i]), self._digests.pop(i, None), None

@@ -10,7 +10,7 @@ from ...base.device_arrays import is_sharded, lacks_storage, torch_of
 from ...errors import InvalidArgument
 from ..state.parameter_names import by_plain_name
 
-_GATHER = "with full_tensor() or a full state dict"
+_GATHER_ADVICE = "with full_tensor() or a full state dict"
 
 
 class Tensor(NamedTuple):
@@ -72,11 +72,13 @@ def _is_view(x: Any, tensors: list[Any]) -> bool:
 def _view(name: str, x: Any) -> Tensor:
     if torch := torch_of(x):
         if is_sharded(x):
-            raise _invalid(name, f"a {type(x).__name__}, wanted a plain tensor; gather the weights first, {_GATHER}")
+            raise _invalid(
+                name, f"a {type(x).__name__}, wanted a plain tensor; gather the weights first, {_GATHER_ADVICE}"
+            )
         if torch.nn.parameter.is_lazy(x) or x.is_quantized or x.is_nested or x.is_conj() or x.is_neg():
             raise _invalid(name, "an uninitialized, quantized, nested or conjugated tensor, wanted a plain one")
         if why := lacks_storage(x):
-            raise _invalid(name, f"{why}; gather the weights first, {_GATHER}" if "sharded" in why else why)
+            raise _invalid(name, f"{why}; gather the weights first, {_GATHER_ADVICE}" if "sharded" in why else why)
         # NumPy lacks bfloat16 and float8. Only complex128 has no integer of its size.
         bits = x.detach().view(getattr(torch, f"int{8 * x.itemsize}", x.dtype))
         bits = bits.numpy() if x.is_cpu else bits

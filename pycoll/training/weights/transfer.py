@@ -18,7 +18,7 @@ from .sender import Delta, Sender
 
 TAG = 0x7FFF_5754  # Programs are unlikely to use it for their own messages.
 _RECORD = struct.Struct("<QQI")  # The old digest, the new digest, and the length of the patch that follows.
-_LEAST_MESSAGE_BYTES, _MESSAGE_BYTES, _IN_FLIGHT_BYTES = 64 << 10, 1 << 20, 2 << 20
+_MIN_MESSAGE_BYTES, _MESSAGE_BYTES, _IN_FLIGHT_BYTES = 64 << 10, 1 << 20, 2 << 20
 
 
 class Transfer:
@@ -51,7 +51,7 @@ class Transfer:
             message += _RECORD.pack(old, new, len(patch)) + patch
             # Short messages let receivers start early. They grow while the link is busy, as in Nagle's algorithm.
             busy = self._in_flight and not self._in_flight[-1][0].done()
-            if len(message) >= (_MESSAGE_BYTES if busy else _LEAST_MESSAGE_BYTES) or count == len(self._blocks):
+            if len(message) >= (_MESSAGE_BYTES if busy else _MIN_MESSAGE_BYTES) or count == len(self._blocks):
                 for part in np.array([len(message)], np.int64), np.frombuffer(message, np.uint8):
                     self._track(self._comm.broadcast(part, self._root, wait=False), part.nbytes)
                 self.nbytes += len(message)

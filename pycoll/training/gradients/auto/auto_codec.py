@@ -32,12 +32,12 @@ _FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # The first decisions follow these step
 # A probe precedes the first step if its gradients should take so long, or on an unknown link if they are so many.
 _EARLY_PROBE_SECONDS, _EARLY_PROBE_ELEMENTS = 0.2, 1 << 23
 # Later decisions are so many steps apart, or several times that if latency is high.
-_INTERVAL_STEPS, _MOST_INTERVALS = 8, 4
+_INTERVAL_STEPS, _MAX_INTERVALS = 8, 4
 _HIGH_LATENCY_SECONDS = 0.008
 _PROBE_TIME_FRACTION = 0.01  # Routine probes take at most this share of the time.
 _UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as short, suggest another link.
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
-_HYSTERESIS, _MOST_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
+_HYSTERESIS, _MAX_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
 # Ties go to exact gradients, and then to the smaller quantizer: its shorter step is more certain than its extra steps.
 _PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])), *FACTORED)
 _BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
@@ -45,7 +45,7 @@ _TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to p
 
 
 class _Change(NamedTuple):
-    """A change of codec that has not paid off yet: the former codec, its step times, and the step of the change."""
+    """A codec change that has not yet proved faster: the former codec, its step times, and the step of the change."""
 
     codec: str
     step: Step
@@ -73,15 +73,16 @@ def is_auto(codec: Any) -> bool:
 
 
 def is_networked(comm: Channel) -> bool:
-    """Returns whether the ranks communicate over a network. In shared memory, no codec pays."""
+    """Returns whether the ranks communicate over a network. In shared memory, no codec saves time."""
     return comm.size > 1 and comm.transport != "shm"
 
 
 class AutoCodec(Codec):
     """A codec that delegates to the one chosen last, and keeps the measurements for the next choice.
 
-    error_reset: the program allows that rule. It gives each rank its own weights, which changes what a script means.
-    is_stochastic: there is no residual. caller: the prefix of its log lines.
+    error_reset: the program allows error reset, which gives each rank its own weights and so changes a script's
+    semantics.
+    is_stochastic: codecs round stochastically instead of keeping a residual. caller: the prefix of its log lines.
     """
 
     block = Int8.block  # It is a multiple of Int4's.
@@ -116,7 +117,7 @@ class AutoCodec(Codec):
         return AutoCodec(self.caller, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
 
     def restart(self) -> None:
-        """Forgets all measurements. All ranks call it at the same step, so that new ones count as the others do."""
+        """Discards all measurements. All ranks call it at the same step, so that joined ranks get equal counters."""
         # The step count, the step of the next decision, and that of the last probe.
         self._steps, self._decision_step, self._probe_step = 0, 1, 0
         self._alarm_step: int | None = None  # The last step whose collectives took an unusual time.
@@ -150,10 +151,10 @@ class AutoCodec(Codec):
         matrices: as in Workload.
         """
         self._steps += 1
-        self._note_weights(matrices)
+        self._sample_weights(matrices)
         return self._steps >= self._decision_step
 
-    def _note_weights(self, matrices: Sequence[Any]) -> None:
+    def _sample_weights(self, matrices: Sequence[Any]) -> None:
         if matrices and not self._is_stochastic and (self._steps <= 1 or (self._link and self._link.is_slow)):
             self._factors.note_step(matrices)
 
@@ -169,8 +170,8 @@ class AutoCodec(Codec):
             return Measured(None, Step(0.0, 0.0, 0.0, 0.0, 0.0, {}), False, False, since)
         step = shared_step(comm, work, steps, old, self.choice, self._factor_costs(old, work))
         is_hidden = self.choice == CHOICES[0] and step.sending <= EXACT_WORTH * step.seconds
-        is_stale, is_alarm = self._is_stale(step), self._is_unusual(step, work)
-        if is_hidden or not (is_stale or is_alarm or self._is_in_doubt()):
+        is_stale, is_alarm = self._is_probe_due(step), self._is_send_time_unusual(step, work)
+        if is_hidden or not (is_stale or is_alarm or self._needs_recheck()):
             return Measured(old, step, False, False, since)
         link, is_new = self._probe(comm, work, is_stale=is_stale)
         step = shared_step(comm, work, steps, link, self.choice, self._factor_costs(link, work))
@@ -189,18 +190,19 @@ class AutoCodec(Codec):
         log.debug("%s: after step %d, a probe finds %s", self.caller, self._steps, link)
         return link, is_new
 
-    def _is_stale(self, step: Step) -> bool:
-        """Returns whether a routine probe is due.
+    def _is_probe_due(self, step: Step) -> bool:
+        """Returns whether a routine probe of the link is due.
 
-        Short payloads may not show a faster link. Dense ones do, so probes then only correct noise, and become rarer.
+        Compressed payloads may be too short to reveal that the link has become faster. Dense steps do reveal it, so
+        without a codec probes only correct noise, and become rarer.
         """
         if self._link is None:
             return True
         is_due = self.choice != CHOICES[0] or self._steps >= 4 * self._probe_step
         return is_due and (self._steps - self._probe_step) * step.seconds * _PROBE_TIME_FRACTION > self._link.cost
 
-    def _is_in_doubt(self) -> bool:
-        """Returns whether to recheck the rate that was found after an alarm. The intervals between checks double.
+    def _needs_recheck(self) -> bool:
+        """Returns whether to repeat a probe that unusually slow or fast collectives triggered, at doubling intervals.
 
         On a busy machine, a fast link can look slow to a probe, and the codec's steps then show nothing unusual.
         """
@@ -213,7 +215,7 @@ class AutoCodec(Codec):
         in_turn = sum(link.latency + size * link.seconds[self.choice.codec] for size in work.sizes)
         return in_turn - link.latency * (len(work.sizes) - 1) * work.overlaps, in_turn
 
-    def _is_unusual(self, step: Step, work: Workload) -> bool:
+    def _is_send_time_unusual(self, step: Step, work: Workload) -> bool:
         if self._usual_send_range is not None:
             least, most = self._usual_send_range
         elif self._link and self._steps > 2 and self.choice in AVERAGING:
@@ -231,7 +233,7 @@ class AutoCodec(Codec):
 
     @property
     def is_undecided(self) -> bool:
-        """True until the first step has ended or has a codec."""
+        """True until the first step has ended or a codec has been chosen for it."""
         return self.choice == CHOICES[0] and not self._steps
 
     def first_choice(self, comm: Channel, work: Workload) -> Choice:
@@ -240,7 +242,7 @@ class AutoCodec(Codec):
             return self.choice
         since = time.perf_counter()
         link = self._link = self._link or self._probe(comm, work, is_stale=True)[0]
-        self._note_weights(work.matrices)
+        self._sample_weights(work.matrices)
         factors = self._factor_costs(link, work) if first_step_needs_factors(link, work) else None
         step = unseen_step(comm, work, link, factors)
         if (
@@ -302,12 +304,12 @@ class AutoCodec(Codec):
             intervals = math.ceil(
                 link.latency / (_PROBE_TIME_FRACTION * _INTERVAL_STEPS * max(step.seconds, _HIGH_LATENCY_SECONDS))
             )
-        later = self._steps + _INTERVAL_STEPS * min(intervals, _MOST_INTERVALS)
+        later = self._steps + _INTERVAL_STEPS * min(intervals, _MAX_INTERVALS)
         return next((each for each in _FIRST_DECISIONS if each > self._steps), later)
 
     def _note_change(self, choice: Choice, step: Step) -> None:
         if choice in self._tried:  # The link is the same, so noise has misled one of the decisions.
-            self._hysteresis = min(2 * self._hysteresis, _MOST_HYSTERESIS)
+            self._hysteresis = min(2 * self._hysteresis, _MAX_HYSTERESIS)
         self._tried.add(self.choice)
         self._usual_send_range = self._unproven_change = None
         is_ruled_out = self.choice in FACTORING and self.choice.codec not in step.predicted
@@ -315,7 +317,10 @@ class AutoCodec(Codec):
             self._unproven_change = _Change(self.choice.codec, step, self._steps)
 
     def _check_change(self, step: Step) -> str:
-        """Suspends a new choice if even its fastest step is worse than the former usual one. Returns why, or ""."""
+        """Suspends a new codec for a while if even its fastest step is worse than the former codec's typical step.
+
+        Returns the reason for the log, or "" if the codec stays.
+        """
         if not self._unproven_change or self.choice.error_reset:
             return ""
         codec, (former, before, number) = self.choice.codec, self._unproven_change
@@ -331,7 +336,7 @@ class AutoCodec(Codec):
         return f"{self.choice} did not pay off: a step took {now}, compared with {then} before the change"
 
     def _with_hysteresis(self, step: Step) -> Step:
-        """Returns `step` with predictions that favour the present codec, and omit those that did not pay off."""
+        """Returns `step` with predictions that favour the present codec, and that omit the suspended codecs."""
         steps = {codec: each for codec, each in step.predicted.items() if self._retry_at.get(codec, 0) <= self._steps}
         if self.choice.codec not in steps and self._unproven_change:
             steps = {self._unproven_change.codec: self._unproven_change.step.seconds}
@@ -364,14 +369,17 @@ class AutoCodec(Codec):
         return {"version": VERSION, **self.choice._asdict()}
 
     def resume(self, rank: int, choice: Choice) -> None:
-        """Takes the choice of a checkpoint, and warns once of error reset that the program has not allowed."""
+        """Adopts a checkpoint's choice. Warns once if it uses error reset, which the program has not allowed."""
         self.choice = choice
         if choice.error_reset and not self._error_reset:
             cause = "the checkpoint was saved with error reset; a new run uses error reset only with error_reset=True"
             self.announce(rank, choice, cause)
 
     def resume_averaging(self, choice: Choice | None) -> None:
-        """Takes a checkpoint's choice in a front end without error reset, or the strongest codec if it lacks that."""
+        """Adopts a checkpoint's choice in a front end without error reset.
+
+        If the front end does not offer that choice, it uses its strongest codec instead.
+        """
         if choice:
             own = list(map(Choice, self._codecs))
             self.choice = choice if choice in own or (choice in FACTORING and not self._is_stochastic) else own[-1]

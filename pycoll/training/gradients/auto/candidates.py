@@ -25,11 +25,11 @@ FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:
 #: changes each weight by the learning rate, so this is a rate of 5e-5 for weights of size 0.05.
 FINE_TUNING_MOVEMENT = 0.001
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
-_LEAST_FACTORED, _LEAST_WIDTH = 1 << 20, 256
+_MIN_FACTORED_ELEMENTS, _MIN_WIDTH = 1 << 20, 256
 #: The steps that delay=1 adds to fine-tuning, and to 900 steps of the suite's transformer on 2 and on 8 hosts.
 FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, 0.22
 DELAY_EXTRA_COMPUTE = 0.08  # The share of computation added by the second optimizer step and the copies.
-_LEAST_DELAY_GAIN = 1.15
+_MIN_DELAY_GAIN = 1.15
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.
@@ -66,7 +66,7 @@ def is_sgd(optimizer: Any) -> bool:
 
 
 def typical_shape(shapes: Sequence[tuple[int, int]]) -> tuple[int, int]:
-    """Returns the median shape by elements: half of them are in matrices that are at least as wide."""
+    """Returns the median shape, ordered by the shorter side and weighted by the number of elements."""
     ordered = sorted(shapes, key=lambda shape: (min(shape), max(shape)))
     ends = np.cumsum([math.prod(shape) for shape in ordered])
     return ordered[int(np.searchsorted(ends, ends[-1] / 2))]
@@ -74,7 +74,7 @@ def typical_shape(shapes: Sequence[tuple[int, int]]) -> tuple[int, int]:
 
 def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
     """Returns whether low-rank factors are candidates for a model with these matrices."""
-    return sum(map(math.prod, shapes)) >= _LEAST_FACTORED and min(typical_shape(shapes)) >= _LEAST_WIDTH
+    return sum(map(math.prod, shapes)) >= _MIN_FACTORED_ELEMENTS and min(typical_shape(shapes)) >= _MIN_WIDTH
 
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
@@ -91,16 +91,19 @@ def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool =
 
 
 def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:
-    """Returns how many times as fast delay=1 should reach a loss, or 0 if it gains too little.
+    """Returns the predicted speedup of delay=1 in the time to a given loss, or 0 if the speedup is too small.
 
     exchange: the seconds that a step's collectives take if nothing overlaps them.
     """
     delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + delay_steps)
-    return step / delayed if step > _LEAST_DELAY_GAIN * delayed > 0 else 0.0
+    return step / delayed if step > _MIN_DELAY_GAIN * delayed > 0 else 0.0
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:
-    """Returns the seconds that `codec` needs for the progress of one dense step, if its own take `step` seconds."""
+    """Returns the seconds that training with `codec` needs to make the progress of one uncompressed step.
+
+    step: the seconds of one step with `codec`.
+    """
     return step if codec == NONE else step * (1 + extra_steps.get(codec, math.inf) + EXACT_WORTH)
 
 

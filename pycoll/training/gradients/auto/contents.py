@@ -8,11 +8,11 @@ from .link_probe import Workload
 
 
 class Contents(NamedTuple):
-    """Describes one bucket.
+    """Describes one bucket of gradients for codec="auto".
 
-    like: has the type and the device of its gradients. elements: how many of them a codec would take.
-    splits: the others would then need a collective of their own.
-    matrices: the compressed parameters, if the front end could send these as low-rank factors.
+    like: an array with the gradients' dtype and device. elements: the number of elements that a codec would compress.
+    splits: with a codec, the bucket's uncompressed gradients would need a collective of their own. matrices: the
+    compressed parameters, if the front end could send their gradients as low-rank factors.
     """
 
     like: Any
@@ -32,7 +32,7 @@ def contents_of(compression: Compression, parameters: Sequence[Any]) -> Contents
 
 
 def workload_of(buckets: Iterable[Contents]) -> Workload:
-    """Sums up a step's buckets. The largest decides the type and the device."""
+    """Combines a step's buckets into a Workload, which has the dtype and the device of the largest bucket."""
     buckets = list(buckets)
     like, matrices = max(buckets, key=lambda each: each.elements).like, [m for each in buckets for m in each.matrices]
     return Workload([each.elements for each in buckets], like, matrices=matrices)

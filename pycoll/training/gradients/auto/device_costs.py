@@ -1,4 +1,4 @@
-"""Times the work that a codec takes from a GPU's backward pass, or from a processor's."""
+"""Measures the compute time that a codec costs on a GPU or a CPU."""
 
 import time
 from collections.abc import Callable
@@ -9,10 +9,10 @@ from ....codec import Codec
 from ....codec.factored_bucket import LATEST_RULE, FactoredBucket, Matrix
 from ....codec.matrices import plain_arithmetic
 
-_MOST_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
+_MAX_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
 _REPEATS = 3
 # A matrix of so many elements exceeds a processor's cache, or keeps a GPU busy.
-_MOST_FACTORED, _MOST_FACTORED_ON_GPU = 1 << 22, 1 << 25
+_MAX_FACTORED_ELEMENTS, _MAX_FACTORED_ELEMENTS_ON_GPU = 1 << 22, 1 << 25
 
 
 def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
@@ -22,7 +22,7 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
     """
     import torch
 
-    count = min(count, _MOST_ELEMENTS)
+    count = min(count, _MAX_ELEMENTS)
     x = torch.arange(count, dtype=torch.float32, device=like.device).sin_()
     residual, payloads, parts = torch.zeros_like(x), _core.Payloads(x), [(0, count, 0)]
     wire = x.new_empty(payloads.bytes(codec.core, count), dtype=torch.uint8)
@@ -32,7 +32,7 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
         for _ in range(2):
             payloads.decode(codec.core, x, parts, wire)
 
-    return _least_seconds(encode_and_decode, x) / count
+    return _min_seconds(encode_and_decode, x) / count
 
 
 def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
@@ -45,7 +45,9 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
     if not rank:
         return 0.0
     width, length = sorted(shape)
-    length = max(min(length, (_MOST_FACTORED_ON_GPU if like.is_cuda else _MOST_FACTORED) // width), rank)
+    length = max(
+        min(length, (_MAX_FACTORED_ELEMENTS_ON_GPU if like.is_cuda else _MAX_FACTORED_ELEMENTS) // width), rank
+    )
     with torch.no_grad(), plain_arithmetic(like):
         x = torch.arange(length * width, dtype=torch.float32, device=like.device).sin_().to(like.dtype)
         residual, x = torch.zeros_like(x, dtype=torch.float32), x.view(length, width)
@@ -58,10 +60,10 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
             means.copy_(long)
             bucket.finish(1)
 
-        return _least_seconds(factor, x) / x.numel()
+        return _min_seconds(factor, x) / x.numel()
 
 
-def _least_seconds(call: Callable[[], object], like: Any) -> float:
+def _min_seconds(call: Callable[[], object], like: Any) -> float:
     """Returns the shortest of a few runs of `call`. On a GPU it uses events, which leave out the host's delay."""
     import torch
 

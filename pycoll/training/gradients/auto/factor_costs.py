@@ -9,14 +9,15 @@ from ....codec.parse import named
 from .candidates import FACTORED, factors_suit, typical_shape
 from .device_costs import factor_seconds
 
-_SAMPLED_MATRICES, _SAMPLE = 8, 128
+_SAMPLED_MATRICES, _SAMPLE_SIZE = 8, 128
 
 
 class FactorCosts(NamedTuple):
-    """The traffic and the arithmetic that each low-rank codec would cost for a model.
+    """The traffic and the compute time that each low-rank codec would cost for a model.
 
-    bits: by codec, for each compressed element. seconds: by codec, of a step's arithmetic on this rank.
-    are_allowed: "auto" may choose them. movement: the largest share of its norm by which a step has changed a matrix.
+    bits: by codec, the bits per compressed element. seconds: by codec, this rank's compute time per step. are_allowed:
+    "auto" may choose these codecs. movement: the largest change of the weight matrices in one step, relative to their
+    norm (the median over sampled matrices).
     """
 
     bits: dict[str, float]
@@ -26,7 +27,7 @@ class FactorCosts(NamedTuple):
 
 
 class FactorWatch:
-    """Watches the torch parameters whose gradients could be sent as factors."""
+    """Estimates the costs of low-rank codecs for a model, and tracks how fast its weight matrices change."""
 
     def __init__(self) -> None:
         self._seconds: dict[tuple[Any, ...], float] = {}  # for each element, by codec and shape
@@ -34,7 +35,7 @@ class FactorWatch:
         self._movement: Any = None  # It stays on the device until costs() reads it.
 
     def note_step(self, matrices: Sequence[Any]) -> None:
-        """Compares a few weights with those of the last call. It does not wait for a GPU."""
+        """Samples a few weights, and records how much they changed since the last call. It does not wait for a GPU."""
         import torch
 
         from ..layout import is_dense
@@ -42,14 +43,16 @@ class FactorWatch:
         chosen = [each.detach() for each in matrices[:: max(len(matrices) // _SAMPLED_MATRICES, 1)] if is_dense(each)]
         if not chosen:
             return
-        rows = [each.as_strided((_SAMPLE,), ((each.numel() - 1) // (_SAMPLE - 1),)).float() for each in chosen]
+        rows = [
+            each.as_strided((_SAMPLE_SIZE,), ((each.numel() - 1) // (_SAMPLE_SIZE - 1),)).float() for each in chosen
+        ]
         before, self._sample = self._sample, torch.stack([row.to(rows[0].device) for row in rows])
         if before is not None and before.shape == self._sample.shape:
             moved = ((self._sample - before).norm(dim=1) / before.norm(dim=1)).nanmedian()
             self._movement = moved if self._movement is None else torch.fmax(self._movement, moved)
 
     def costs(self, matrices: Sequence[Any], *, are_used: bool) -> FactorCosts | None:
-        """Returns the costs of factors, or None if the shapes rule them out, which all ranks find alike.
+        """Returns the costs of low-rank codecs, or None (on all ranks) if the matrices' shapes rule them out.
 
         are_used: factors are the present choice, perhaps from a checkpoint, so the shapes do not rule them out.
         """

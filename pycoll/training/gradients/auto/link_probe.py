@@ -1,6 +1,6 @@
-"""Times collectives of synthetic gradients, for what real buckets cannot tell codec="auto".
+"""Times collectives of synthetic gradients, to measure what codec="auto" cannot learn from real buckets.
 
-That is what the codecs which are not in use would take, and whether a bucket has waited for the link or for a peer.
+Real buckets show neither how long the unused codecs would take, nor whether a wait was for the link or for a peer.
 """
 
 import time
@@ -17,9 +17,9 @@ from ....comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 from .device_costs import kernel_seconds
 
-_FIRST_ELEMENTS, _MOST_ELEMENTS = 1 << 16, 1 << 21
+_FIRST_ELEMENTS, _MAX_ELEMENTS = 1 << 16, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
-_LEAST_SECONDS, _LEAST_LATENCIES = 0.02, 4
+_MIN_SECONDS, _MIN_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
 _LONG_SECONDS = 0.2  # Where dense elements took longer, the codecs get fewer bytes, and the dense time stands.
 _NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
@@ -31,14 +31,15 @@ _NETWORK_SECONDS_PER_BYTE = 1e-9  # The network stack takes a processor for abou
 class Workload(NamedTuple):
     """Describes the gradients that a front end sends in a step, and how it sends them.
 
-    sizes: the compressed elements of each bucket. like: has their type and device.
+    sizes: the compressed elements of each bucket. like: an array with the gradients' dtype and device.
     senders: the number of ranks or hosts that send a payload of error reset.
     is_compiled: the step is one compiled call, as in Keras.
-    blocks: the backward pass waits for each collective. scatters: these are reduce-scatters.
-    across: joins groups that share the link, as the shards of HSDP do, and that therefore decide together.
-    is_networked: one of those groups is. has_muon, has_sgd: this rank has seen such an optimizer take the gradients.
+    blocks: the backward pass waits for each collective. scatters: the collectives are reduce-scatters.
+    across: a communicator between groups that share the link, as the shards of HSDP do, and that therefore decide
+    together. is_networked: one of those groups communicates over a network.
+    has_muon, has_sgd: this rank has seen such an optimizer step with the gradients.
     matrices: the compressed parameters, if this front end could send their gradients as low-rank factors.
-    is_delayed: the buckets travel during the next step. may_delay: the optimizers would allow that.
+    is_delayed: the buckets are sent during the next step. may_delay: the optimizers would allow that.
     """
 
     sizes: Sequence[int]
@@ -69,9 +70,10 @@ class Workload(NamedTuple):
 class LinkEstimate(NamedTuple):
     """A probe's result: the time that each codec takes on this link.
 
-    seconds: by codec, what each element adds to a collective. processor: the part of that in which a rank's processor
-    works, or a GPU and its host together.
-    latency: of an empty collective. cost: the seconds that the probe took. itemsize: of a dense element.
+    seconds: by codec, a collective's seconds per element. processor: the part of `seconds` that is computation, on a
+    rank's CPU or on a GPU and its host together.
+    latency: the seconds of an empty collective. cost: the seconds that the probe took. itemsize: the bytes of an
+    uncompressed element.
     """
 
     seconds: Mapping[str, float]
@@ -86,7 +88,7 @@ class LinkEstimate(NamedTuple):
 
     @property
     def is_marginal(self) -> bool:
-        """Whether noise may have decided is_slow."""
+        """Whether the link is so near the threshold of `is_slow` that noise may have decided the answer."""
         return self._some_codec_gains(1 / _NOISE_FACTOR) and not self._some_codec_gains(_NOISE_FACTOR)
 
     def _some_codec_gains(self, factor: float) -> bool:
@@ -127,8 +129,8 @@ def probe(
     rate: the bytes a second that the link is believed to carry, or 0. It saves trials that would be too short.
     Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
     """
-    begin, most, latency = time.perf_counter(), min(max(work.sizes), _MOST_ELEMENTS), latency_of(comm, work.across)
-    enough = max(_LEAST_SECONDS, _LEAST_LATENCIES * latency)
+    begin, most, latency = time.perf_counter(), min(max(work.sizes), _MAX_ELEMENTS), latency_of(comm, work.across)
+    enough = max(_MIN_SECONDS, _MIN_LATENCIES * latency)
     count = min(most, max(_FIRST_ELEMENTS, int(rate * enough / work.like.itemsize / 2)))
     while True:
         trial = _Trial(comm, work, None, count)
@@ -140,10 +142,7 @@ def probe(
     if known and known.has_rate((dense - latency) / count):
         return known
     widths = np.array(
-        [
-            most_bytes(codec, _MOST_ELEMENTS) / _MOST_ELEMENTS if codec else work.like.itemsize
-            for codec in codecs.values()
-        ]
+        [most_bytes(codec, _MAX_ELEMENTS) / _MAX_ELEMENTS if codec else work.like.itemsize for codec in codecs.values()]
     )
     share = min(max(_LONG_SECONDS, 2 * enough) / dense, 1)
     counts = np.clip(share * count * work.like.itemsize // widths, 1, most)
@@ -168,9 +167,10 @@ def probe(
 
 
 def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]) -> np.ndarray:
-    """Corrects the codecs' times by their bytes, which are known exactly. The first is dense.
+    """Returns the codecs' measured times per element, corrected by their exactly known bytes per element.
 
-    A short payload may have passed as a burst. Codecs of one kind differ only in the time of their bytes, which is less
+    widths: the bytes per element. kinds: the codecs' classes. Index 0 is uncompressed. A short payload may have passed
+    a rate limiter as a burst, and so seem too fast. Codecs of one class differ only in their transfer time, and by less
     than the noise of a probe.
     """
     wire = seconds[0] * widths / widths[0]
@@ -193,7 +193,7 @@ class _Trial:
         self._options: dict[str, Any] = {"codec": codec, "feedback": self._feedback} if codec else {}
 
     def run(self) -> tuple[float, float]:
-        """Runs the collective, and returns its seconds in all and those of encoding and decoding."""
+        """Runs the collective, and returns its total seconds and the seconds spent on encoding and decoding."""
         if self._across:  # Groups that share the link must use it at the same time, as they do in a step.
             self._across.barrier()
         whole, report = _timed(self._call), self._feedback.report

@@ -1,4 +1,4 @@
-"""What codec="auto" tells the user of its reasons."""
+"""The log messages in which codec="auto" explains its choices."""
 
 from .candidates import NONE, Choice, delay_gain
 from .link_probe import LinkEstimate

@@ -1,4 +1,4 @@
-"""Predicts the step with each codec by replaying real ones, and chooses by that."""
+"""Predicts the step time with each codec by replaying measured steps, and chooses a codec from the predictions."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -27,12 +27,12 @@ from .factor_costs import FactorCosts
 from .link_probe import LinkEstimate, Workload, reduced
 from .step_timer import StepTime
 
-_MOST_SLOWDOWN = 2.0  # A bucket that is slower than the probe by more is assumed to have waited for a straggler.
-_FACTOR_BASE = "elias:2"  # Factors take as long for each bit as this codec does.
+_MAX_SLOWDOWN = 2.0  # A bucket that is slower than the probe by more is assumed to have waited for a straggler.
+_FACTOR_REFERENCE_CODEC = "elias:2"  # Factors take as long for each bit as this codec does.
 _DELAY_MARGIN = 1.1  # A delayed exchange begins only after the last one's update.
 # Nothing is known of the first step, so it is taken to compute for so many seconds. It gets factors only if two bits
 # would take the second time.
-_FIRST_COMPUTE, _FIRST_FACTORS_SECONDS = 0.2, 4.0
+_FIRST_COMPUTE_SECONDS, _FIRST_FACTORS_SECONDS = 0.2, 4.0
 
 # These are about error reset.
 _RESET_EXTRA_STEPS = 0.2  # It needs about so many more steps on the training suite.
@@ -42,12 +42,14 @@ _RESET_MARGIN = 1.4  # A milder codec must also suit a link that is so much slow
 
 
 class Step(NamedTuple):
-    """The seconds of the latest steps: of a usual one, of the fastest, without waiting, and in collectives.
+    """The measured and predicted times of the latest steps, in seconds.
 
-    outside: before the first bucket and after the last collective, where no codec matters.
-    predicted: of a usual step with each codec. It is empty unless a probe has found a slow link.
-    extra_steps: the share of further steps that each codec costs the optimizer. delay_steps: that of delay=1.
-    exchange: of the present codec's collectives by the probe, if nothing overlapped them.
+    seconds: a typical step. fastest: the fastest step. compute: a step without its waits. sending: the time in
+    collectives.
+    outside: the time before the first bucket and after the last collective, which no codec affects.
+    predicted: a typical step with each codec. It is empty unless a probe has found a slow link.
+    exchange: the probed time of the present codec's collectives if nothing overlapped them.
+    extra_steps: by codec, the fraction of additional steps needed to reach a loss. delay_steps: the same for delay=1.
     """
 
     seconds: float
@@ -104,19 +106,25 @@ def shared_step(
 def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: FactorCosts | None) -> Step:
     """Predicts the first step before it has run, with the same result on all ranks. Collective.
 
-    It favours dense gradients: those overlap all of the computation, and a codec's overlap none of it.
+    It favours dense gradients, by assuming that their transfer fully overlaps the computation and that a codec's
+    transfer does not overlap it at all.
     """
     costs = _Costs(link, work, factors)
-    codecs, dense = list(costs.link.seconds), max(_FIRST_COMPUTE, costs.exchange(NONE))
-    own = [_FIRST_COMPUTE + costs.exchange(c) + costs.arithmetic(c) if costs.allows(c) else math.inf for c in codecs]
+    codecs, dense = list(costs.link.seconds), max(_FIRST_COMPUTE_SECONDS, costs.exchange(NONE))
+    own = [
+        _FIRST_COMPUTE_SECONDS + costs.exchange(c) + costs.arithmetic(c) if costs.allows(c) else math.inf
+        for c in codecs
+    ]
     has_muon, *predicted = reduced(comm, work.across, [work.has_muon, *own], "max").tolist()
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon))
     by_codec = _candidates(codecs, predicted, extra_steps) | {NONE: dense} if link.is_slow else {}
-    return Step(dense, dense, _FIRST_COMPUTE, costs.exchange(NONE), _FIRST_COMPUTE, by_codec, extra_steps)
+    return Step(
+        dense, dense, _FIRST_COMPUTE_SECONDS, costs.exchange(NONE), _FIRST_COMPUTE_SECONDS, by_codec, extra_steps
+    )
 
 
 def first_step_needs_factors(link: LinkEstimate, work: Workload) -> bool:
-    return sum(work.sizes) * link.seconds.get(_FACTOR_BASE, 0) > _FIRST_FACTORS_SECONDS
+    return sum(work.sizes) * link.seconds.get(_FACTOR_REFERENCE_CODEC, 0) > _FIRST_FACTORS_SECONDS
 
 
 def _candidates(codecs: Sequence[str], seconds: Sequence[float], extra_steps: Mapping[str, float]) -> dict[str, float]:
@@ -124,12 +132,15 @@ def _candidates(codecs: Sequence[str], seconds: Sequence[float], extra_steps: Ma
 
 
 class _Costs:
-    """The link time and the computation that each codec costs. No probe times factors, as their bits are known."""
+    """The transfer time and the compute time of each codec.
+
+    Low-rank codecs are not probed: their transfer time is computed from their known number of bits.
+    """
 
     def __init__(self, link: LinkEstimate, work: Workload, factors: FactorCosts | None) -> None:
         self.link, self._work, self._factors = link, work, factors
         if factors:
-            seconds_per_bit = link.seconds[_FACTOR_BASE] / named(_FACTOR_BASE).bits
+            seconds_per_bit = link.seconds[_FACTOR_REFERENCE_CODEC] / named(_FACTOR_REFERENCE_CODEC).bits
             seconds = {codec: bits * seconds_per_bit for codec, bits in factors.bits.items()}
             self.link = link._replace(
                 seconds={**link.seconds, **seconds}, processor={**link.processor, **dict.fromkeys(seconds, 0.0)}
@@ -179,7 +190,7 @@ def _finish_time(step: StepTime, link: LinkEstimate, work: Workload, present: st
         before, after = (bucket.elements * link.seconds[each] for each in (present, codec))
         took = link.latency + before if bucket.seconds is None else bucket.seconds
         # Dense buckets may share the link with other traffic, or travel by the script's own, slower backend.
-        factor = min(max((took - link.latency) / before, 1), _MOST_SLOWDOWN) if present == NONE and before else 1
+        factor = min(max((took - link.latency) / before, 1), _MAX_SLOWDOWN) if present == NONE and before else 1
         changed = took + factor * (after - before) + bucket.splits * more_latency
         takes = took if codec == present else max(changed, after)
         ready = max(ready, bucket.ready + delay)

@@ -18,9 +18,10 @@ _KEPT_STEPS = 8  # Only so many of the latest steps count.
 class BucketTime(NamedTuple):
     """The size and the timing of one bucket in a step.
 
-    elements: those that a codec would take. splits: the others would then need a collective of their own.
-    ready: seconds after the step's first bucket. seconds: of its collective, without the wait for earlier ones, or
-    None if its end was not seen.
+    elements: the number that a codec would compress. splits: with a codec, the other elements would need a collective
+    of their own.
+    ready: the seconds from the step's first bucket until this one was ready. seconds: the duration of its collective,
+    without the wait for earlier collectives, or None if its end was not observed.
     """
 
     elements: int
@@ -32,7 +33,8 @@ class BucketTime(NamedTuple):
 class StepTime(NamedTuple):
     """The timing of one step.
 
-    seconds: all of it, with loading, accumulation and the optimizer. waited: after its last bucket was ready.
+    seconds: the whole step, including data loading, accumulation and the optimizer. waited: the seconds spent waiting
+    after the last bucket was ready.
     """
 
     seconds: float
@@ -104,7 +106,10 @@ class StepTimer:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Excludes a wait that is neither computation nor a bucket's. Not on a GPU, which may compute meanwhile."""
+        """Returns a context whose duration is excluded from the step's time, for waits unrelated to the buckets.
+
+        On a GPU nothing is excluded, since the GPU may compute meanwhile.
+        """
         begin = time.perf_counter()
         yield
         if self._device is None:
