@@ -22,10 +22,10 @@ Call = Callable[..., Any]  # A call of the core, which takes `timeout` and `wait
 
 @on_methods(not_traced)
 class Calls:
-    """A mixin that makes calls on `self._comm`. Those with opts.asyncOp unset have ended when they return.
+    """A mixin that runs torch's operations as calls of `self._comm`. Without opts.asyncOp, they block until done.
 
-    An argument that one rank refuses raises on all, as in the communicator. If an operation is several calls, each
-    rank makes them all even after a failure, so that ranks stay in step.
+    An invalid argument on one rank raises on all ranks, as in the communicator. If an operation consists of several
+    calls, each rank makes them all even after a failure, so that all ranks make the same sequence of calls.
     """
 
     _comm: Communicator
@@ -35,7 +35,7 @@ class Calls:
     def _run(
         self, name: str, opts: Any, calls: Sequence[Call], result: Tensors, staging: Staging | None = None
     ) -> Work:
-        """Makes the calls of the core, which are one operation for torch."""
+        """Runs the communicator's `calls` that make up one torch operation, and returns its Work."""
         timeout = seconds_of(opts.timeout)
         mark = profile.enter(name, staging.inputs if staging else []) if profile.watched() else None
         # Several calls are all queued first, so that those of a signal handler do not come between them.
@@ -64,7 +64,9 @@ class Calls:
         self._share(error)
         raise error
 
-    def _each(self, staging: Staging, prepare: Callable[[Any, Any], Call], outputs: Any, inputs: Any) -> list[Call]:
+    def _calls_for_pairs(
+        self, staging: Staging, prepare: Callable[[Any, Any], Call], outputs: Any, inputs: Any
+    ) -> list[Call]:
         """Returns one call for each pair of an output and an input."""
         if not outputs and not inputs:
             return [partial(self._refuse, InvalidArgument(f"{staging.operation}: got no tensors, wanted at least one"))]

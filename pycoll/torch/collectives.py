@@ -1,4 +1,4 @@
-"""The collectives of a process group. They take the long form of arguments, to which forms.py converts every call."""
+"""The collectives of a process group. They expect torch's full signatures, to which forms.py converts every call."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -47,7 +47,7 @@ class Collectives(Calls):
         def prepare(dtype: torch.dtype, pieces: Tensors) -> Call:
             return partial(self._comm.allreduce, pieces, **operator_of(staging.operation, opts.reduceOp, dtype))
 
-        calls = self._each(staging, prepare, list(by_dtype), list(by_dtype.values()))
+        calls = self._calls_for_pairs(staging, prepare, list(by_dtype), list(by_dtype.values()))
         return self._run("all_reduce_coalesced", opts, calls, tensors, staging)
 
     @refusing
@@ -74,7 +74,7 @@ class Collectives(Calls):
                 staging.write(out),
                 sum(counts[: self._comm.rank]),
             ),
-            counts=_uneven(counts),
+            counts=_counts_if_uneven(counts),
             **operator_of(staging.operation, opts.reduceOp, out.dtype),
         )
         return self._run("reduce_scatter", opts, [call], outputs, staging)
@@ -94,7 +94,7 @@ class Collectives(Calls):
             arrays = staging.apart(staging.read(x), staging.write(out), out.numel() * self._comm.rank)
             return partial(self._comm.reduce_scatter, *arrays, **operator)
 
-        return self._run(name, opts, self._each(staging, prepare, outputs, inputs), outputs, staging)
+        return self._run(name, opts, self._calls_for_pairs(staging, prepare, outputs, inputs), outputs, staging)
 
     # ---- One rank to all, all to one
 
@@ -156,11 +156,11 @@ class Collectives(Calls):
         def prepare(places: Tensors, x: torch.Tensor) -> Call:
             staging.one_each(places, self._comm.size)
             staging.want(x, places[0].dtype, places[self._comm.rank].numel())
-            counts = _uneven([t.numel() * width(t) for t in places])
+            counts = _counts_if_uneven([t.numel() * width(t) for t in places])
             out = staging.write_all(staging.unwrap(places, written=True))
             return partial(self._comm.allgather, *staging.apart(staging.read(x), out), counts=counts)
 
-        calls = self._each(staging, prepare, outputs, inputs)
+        calls = self._calls_for_pairs(staging, prepare, outputs, inputs)
         return self._run(name, opts, calls, [t for places in outputs for t in places], staging)
 
     def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
@@ -186,7 +186,7 @@ class Collectives(Calls):
             )
 
         result = self._gathered(outputs[0]) if name == "_all_gather_base" else outputs
-        return self._run(name, opts, self._each(staging, prepare, outputs, inputs), result, staging)
+        return self._run(name, opts, self._calls_for_pairs(staging, prepare, outputs, inputs), result, staging)
 
     @refusing
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
@@ -223,5 +223,5 @@ class Collectives(Calls):
         return self._run("barrier", opts, [self._comm.barrier], [])
 
 
-def _uneven(counts: list[int]) -> list[int] | None:
+def _counts_if_uneven(counts: list[int]) -> list[int] | None:
     return None if len(set(counts)) == 1 else counts

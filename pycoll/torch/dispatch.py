@@ -1,4 +1,4 @@
-"""Accepts each call in all its forms, and sends it through torch's dispatcher if a mode or a subclass must see it."""
+"""Accepts every signature of a call, and uses torch's dispatcher if a dispatch mode or tensor subclass must see it."""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -19,7 +19,10 @@ BY_OPERATOR = {form.operator: form for form in FORMS}
 
 
 class Dispatching(Messages, operators.Dispatchable):
-    """A mixin with a method for each name in FORMS. Its bases get the long form, and tensors with their own memory."""
+    """A mixin that defines each collective in FORMS for all of its signatures.
+
+    The base classes' methods get the full signature, and tensors that have their own storage.
+    """
 
     @not_compiled
     def boxed(self) -> Any:
@@ -51,7 +54,8 @@ class Dispatching(Messages, operators.Dispatchable):
     def _increment_versions(self, tensors: Any) -> None:
         """Increments the tensors' version counters, but only in a group that replaces Gloo.
 
-        Other programs may make such calls between a forward and its backward pass.
+        Programs for other backends may run such collectives between a forward and its backward pass, where a new
+        version would make autograd raise.
         """
         if self._backend_name == "gloo":
             modes.increment_versions(tensors)

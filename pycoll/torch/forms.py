@@ -1,4 +1,7 @@
-"""The signatures with which torch's process groups accept each call, and their conversion to one long form."""
+"""The signatures with which torch's process groups accept each call, and their conversion to the full one.
+
+The full signature, or long form, has tensor lists where the short form has single tensors, and an options object.
+"""
 
 from collections.abc import Sequence
 from itertools import chain

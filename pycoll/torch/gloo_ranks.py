@@ -1,4 +1,4 @@
-"""Finds ranks that have kept Gloo, for which a rank with pycoll in Gloo's place would wait until its timeout."""
+"""Detects ranks that still use Gloo while this rank uses pycoll in its place, and would wait for them in vain."""
 
 import time
 from typing import Any
@@ -36,8 +36,11 @@ class GlooRanks:
         return bool(self._store.check([f"0/{rank}"]))
 
     def _may_be_stale(self) -> bool:
-        """Returns whether the addresses may be left over: a file store outlives its job, and only an earlier group can
-        have published this rank's."""
+        """Returns whether the addresses in the store may be left over from an earlier group.
+
+        They may be if it is a file store, which outlives its job, or if it has an address of this rank, which does not
+        use Gloo now.
+        """
         inner = self._store
         while hasattr(inner, "underlying_store"):
             inner = inner.underlying_store

@@ -180,7 +180,10 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         await_idle(self._comm, _DESTROY_GRACE_SECONDS)
 
     def __del__(self) -> None:
-        """Waits for collectives, as Gloo's destructor does. It skips that on other threads, since one runs them."""
+        """Waits for pending collectives, as Gloo's destructor does.
+
+        It waits only on the main thread, since another thread may be the one that runs the collectives.
+        """
         if self._is_destroyed and not self._comm.closed and threading.get_ident() == threading.main_thread().ident:
             try:
                 await_collectives(self._comm)
@@ -235,5 +238,5 @@ def make_group(
 
 
 def without_variable(error: Timeout, variable: str) -> Timeout:
-    """Returns the timeout of a rendezvous, with the advice to set this variable on all ranks."""
+    """Returns a rendezvous's Timeout error, extended by the advice to set the environment variable on all ranks."""
     return Timeout(f"{error}; check that {variable} is in effect on all ranks")

@@ -20,9 +20,10 @@ def store_of(store: Any, members: Sequence[int]) -> Any:
 
 
 def session_of(world: str, name: str, members: Sequence[int]) -> str:
-    """Returns a new group's session if its members can derive it without a handshake, and "" otherwise.
+    """Returns a unique ID (session) for a new group if its members can derive it without a handshake, or else "".
 
-    torch gives each number to one new_group() of a world. Other names are hashes, which can recur.
+    They can if the group's name is a number, which torch uses for only one new_group() per world. Other names are
+    hashes, which can recur.
     """
     return f"{world}-{name}-{members[0]}" if world and name.isdecimal() else ""
 

@@ -1,6 +1,6 @@
-"""Keeps the order of a group's calls where tensors are copied, since the core sees only the copies.
+"""Preserves the order of a group's calls on tensors that are staged as copies, since the core sees only the copies.
 
-As in the core, a call waits for earlier collectives, and never for a message.
+As in the core, a call waits for earlier collectives, but never for a send or receive.
 """
 
 import weakref
@@ -21,9 +21,10 @@ _MAX_OVERLAP_WORK = 10_000  # NumPy may try so many candidates for an element th
 
 
 class CallOrder:
-    """Makes a tensor wait for the earlier collectives of a communicator.
+    """Delays the use of a tensor until the communicator's earlier collectives on it have finished.
 
-    pending: those whose results have yet to be copied back. Without any, tensors that are used in place need not wait.
+    pending: the collectives whose results have yet to be copied back. If it is empty, tensors that are used in place
+    need no wait.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -41,7 +42,7 @@ class CallOrder:
         self.pending.pop(key, None)
 
     def before_use(self, tensor: torch.Tensor) -> None:
-        """Waits for the results that go into this tensor. A failure is left to its own Work."""
+        """Waits for pending results that are to be copied into this tensor. Only their own Works raise their errors."""
         if not self.pending:
             return
         storage = _storage_of(tensor)

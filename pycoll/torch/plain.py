@@ -1,7 +1,7 @@
 """The fast path of the calls, without Staging or torch's dispatcher: single tensors that the core uses in place.
 
 Each method makes the same call of the core as its base would, since ranks may differ in which of the two they use.
-Arguments are optional because torch has other keywords for them, which the base knows.
+Arguments are optional because torch may pass them under other keywords, which the base class handles.
 """
 
 from typing import Any

@@ -52,8 +52,8 @@ class ReconfigurableGroup(ProcessGroup):
     def reconfigure(self, opts: Any) -> Work:
         """Makes the processes of opts.handles the group's members. Collective over them, whatever has failed before.
 
-        Operations that are still under way raise PeerFailed. Raises InvalidArgument, and Timeout if some do not come:
-        the group is then as it was.
+        Pending operations raise PeerFailed. Raises InvalidArgument, and Timeout if some processes do not join; the
+        group is then unchanged.
         """
         handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
         caller = f"reconfigure: rank {self.rank()}"

@@ -41,7 +41,7 @@ def _runs_kernels(device: int) -> bool:
 
 
 def can_reach(tensor: torch.Tensor) -> bool:
-    """Returns whether the core can access memory on the tensor's device. Other devices' is staged on the host."""
+    """Returns whether the core can access memory on the tensor's device. If not, the tensor is staged on the host."""
     return tensor.is_cpu or (tensor.is_cuda and _runs_kernels(tensor.get_device()))
 
 
@@ -58,7 +58,7 @@ def lies_ready(tensor: torch.Tensor) -> bool:
 
 
 def width(tensor: torch.Tensor) -> int:
-    """Returns the core's elements for each element of the tensor: 1, or its bytes if it travels as bytes."""
+    """Returns how many elements the core sees per tensor element: 1, or the element size for a dtype sent as bytes."""
     return 1 if tensor.dtype in KNOWN else tensor.element_size()
 
 
@@ -76,7 +76,10 @@ def _overlap(x: torch.Tensor, y: torch.Tensor) -> bool:
 
 
 def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list[int] | None:
-    """Returns the elements for each rank, or None if the sizes do not fit. sizes: rows; none means equal parts."""
+    """Returns the number of elements for each rank, or None if `sizes` does not match the tensor.
+
+    sizes: each rank's number of rows; None or an empty sequence means equal parts.
+    """
     shape = tensor.shape
     rows = shape[0] if shape else 1
     if sizes is None or not len(sizes):
@@ -89,9 +92,9 @@ def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list
 
 
 class Staging:
-    """Stages the tensors of one operation. Those not usable in place are copied before it, and by copy_back() after.
+    """Prepares one operation's tensors for the core. Those not usable in place are copied, and later copied back.
 
-    Each tensor first waits for the earlier collectives that the core would not know to be using it.
+    Before a tensor is used, this waits for earlier collectives on it that the core cannot order because of such copies.
     """
 
     __slots__ = ("_copies", "_order", "_targets", "_wrapped", "inputs", "operation")
@@ -129,11 +132,11 @@ class Staging:
         self._require_storage(tensor)
         self._order.before_use(tensor)
         if _is_viewable(tensor):
-            return _as_known(tensor.detach())
+            return _as_core_dtype(tensor.detach())
         copy = torch.empty(tensor.shape, dtype=tensor.dtype, device=_staging_device(tensor))
         self._copies.append((tensor, copy))
         self._targets.append(tensor)
-        return _as_known(copy)
+        return _as_core_dtype(copy)
 
     def update(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensor, or a copy that is written back, for an operation in place."""
@@ -195,7 +198,7 @@ class Staging:
         whole = torch.empty(sum(counts), dtype=tensors[0].dtype, device=_staging_device(tensors[0]))
         for tensor, part in zip(tensors, whole.split_with_sizes(counts), strict=True):
             self._copies.append((tensor, part if tensor.dim() == 1 else part.view_as(tensor)))
-        return _as_known(whole)
+        return _as_core_dtype(whole)
 
     def copy_later(self, tensor: torch.Tensor, source: torch.Tensor | Callable[[], torch.Tensor]) -> None:
         """Makes copy_back() also fill this tensor from `source`, after the earlier copies."""
@@ -244,7 +247,7 @@ class Staging:
             raise InvalidArgument(f"{self.operation}: got {got}, wanted {dtype}[{count}]")
 
     def one_of(self, tensors: Sequence[torch.Tensor], index: int) -> torch.Tensor:
-        """Returns tensors[index], after checking that all tensors can get the same result."""
+        """Returns tensors[index], after checking that all tensors have the same dtype, shape and device."""
         if not 0 <= index < len(tensors):
             raise InvalidArgument(f"{self.operation}: got {len(tensors)} tensors, wanted at least {abs(index) + 1}")
         if len(tensors) > 1 and len(kinds := {f"{t.dtype}{list(t.shape)} on {t.device}" for t in tensors}) > 1:
@@ -296,14 +299,14 @@ def _is_viewable(tensor: torch.Tensor) -> bool:
 
 
 def _read(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor if lies_ready(tensor) else _as_known(_plain(tensor))
+    return tensor if lies_ready(tensor) else _as_core_dtype(_contiguous_values(tensor))
 
 
-def _plain(tensor: torch.Tensor) -> torch.Tensor:
+def _contiguous_values(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to(_staging_device(tensor)).resolve_conj().resolve_neg().contiguous()
 
 
-def _as_known(tensor: torch.Tensor) -> torch.Tensor:
+def _as_core_dtype(tensor: torch.Tensor) -> torch.Tensor:
     return tensor if tensor.dtype in KNOWN else tensor.reshape(-1).view(torch.uint8)
 
 

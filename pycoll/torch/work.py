@@ -49,10 +49,10 @@ def _wait_for_marks(marks: Marks) -> None:
 
 @on_methods(not_traced)
 class Work(dist.Work):
-    """One of torch's operations, made of one or more of the core's. If its tensors are on a CUDA device, wait() makes
-    the current stream wait for them, and the caller goes on, as with NCCL.
+    """The handle of one torch operation, which consists of one or more operations of the core.
 
-    parts: the core's works. result: the tensors that its future will hold. staging: has the copies to write back.
+    For CUDA tensors, wait() makes the current stream wait and does not block the caller, as with NCCL. parts: the
+    core's works. result: the tensors that the future will hold. staging: has the copies to write back.
     """
 
     _comm: object = None  # It keeps a group that is dropped open, until the operation has been waited for.
@@ -96,7 +96,7 @@ class Work(dist.Work):
         return boxed
 
     def wait(self, timeout: timedelta | float | None = None) -> bool:
-        """Returns True when the operation is done; raises its error, or Timeout, and then the operation goes on."""
+        """Waits for the operation and returns True, or raises its error. After a timeout here, it keeps running."""
         self._end(seconds_of(timeout))
         self._comm = None
         for profiled in self.ranges:

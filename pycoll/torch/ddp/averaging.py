@@ -139,7 +139,7 @@ class HookAveraging:
         return BucketWork([self._reducer.start(Bucket(buffer))], buffer)
 
     def _start_part(self, number: int, gradients: Gradients, view: View | None) -> list[Any]:
-        """Starts one bucket for the exact gradients, and one for those of the view. Returns their works."""
+        """Starts to average the uncompressed gradients, and separately those in `view`. Returns the works."""
         lossy = {parameter: gradients[parameter] for parameter in (view.layout.keys if view else ())}
         buckets = []
         if exact := [gradient for parameter, gradient in gradients.items() if parameter not in lossy]:
@@ -154,13 +154,14 @@ class HookAveraging:
 
     @property
     def _is_in_place(self) -> bool:
-        """Whether the codec gets DDP's whole bucket, with zeros in place of the exact gradients."""
+        """Whether the codec gets DDP's whole bucket, with zeros in place of the gradients that stay uncompressed."""
         return False
 
     def _view(self, number: int, parameters: list[torch.Tensor]) -> View:
-        """Returns the view that holds these parameters' residual.
+        """Returns the View of the feedback store that holds these parameters' residual.
 
-        A load, new buckets or another kind of codec replaces it.
+        It is cached by bucket number, and is rebuilt after a checkpoint is loaded, or the buckets or the kind of codec
+        change.
         """
         store, key = self._reducer.store, (list(map(id, parameters)), self._is_in_place)
         if number in self._views and self._views[number][0] == key and self._views[number][1] in store.views:

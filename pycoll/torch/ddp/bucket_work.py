@@ -11,7 +11,7 @@ from ..work import Marks, Work, mark
 
 
 class BucketWork(Work):
-    """The Work of one bucket. The first thread to see it end undoes the gradients' rotation."""
+    """The Work of one bucket. If its gradients were rotated for the codec, the first thread that waits rotates back."""
 
     def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
         parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
@@ -28,7 +28,7 @@ class BucketWork(Work):
 
 
 class SideStreams:
-    """One stream on each GPU, on which buckets are averaged while the backward pass goes on."""
+    """One extra CUDA stream on each GPU, on which buckets are averaged concurrently with the backward pass."""
 
     def __init__(self) -> None:
         self._streams: dict[torch.device, Any] = {}
@@ -59,7 +59,7 @@ class Enqueued(Work):
     def bucket_future(self, note_end: Callable[[], None] | None) -> Any:
         """Returns a future that is set on the side stream.
 
-        A callback would run on a further stream of torch's pool for each bucket.
+        It avoids Future.then(), whose callback would run on another stream from torch's pool for each bucket.
         """
         buffer = self._result[0]
         future: torch.futures.Future[Any] = torch.futures.Future(devices=[buffer.device] * buffer.is_cuda)

@@ -52,7 +52,7 @@ from .saved_buckets import SavedBuckets
 class HookState(ModelFeedback):
     """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
 
-    _is_imposed = False  # The script does not know of the hook, which therefore follows Gloo's settings.
+    _is_implicit = False  # The script does not know of the hook, which therefore uses Gloo's settings.
     _device: torch.device | None = None  # The buckets' device, once one has arrived.
 
     def __init__(
@@ -106,7 +106,7 @@ class HookState(ModelFeedback):
 
         if not self._travels_by(group):
             return connect_by_communicator(
-                group, parse, self._timeout, on_failure, self._on_members, replaces_gloo=self._is_imposed
+                group, parse, self._timeout, on_failure, self._on_members, replaces_gloo=self._is_implicit
             )
         device = self._named[0][1].device if self._named else torch.device("cpu")
         connection = connect_by_group(group, parse, on_failure, device)
@@ -115,12 +115,18 @@ class HookState(ModelFeedback):
         return connection
 
     def _check_for_group(self, connection: Connection) -> None:
-        """Raises InvalidArgument for settings that a process group cannot carry, once it is certain to be used."""
+        """Raises InvalidArgument if the process group cannot carry the payloads with these settings.
+
+        It is called once it is certain that the group, and not a communicator, carries them.
+        """
         if refusal := why_not_by_group(connection.compression, self._on_failure):
             raise InvalidArgument(refusal)
 
     def _travels_by(self, group: Any) -> bool:
-        """Whether the group carries the payloads. Before the first bucket it is a guess."""
+        """Whether the payloads are sent by the process group itself, and not by a pycoll communicator.
+
+        That depends on the device, so before the first bucket the result is a guess.
+        """
         device = self._device or (self._named[0][1].device if self._named and takes_cpu_tensors(group) else None)
         return has_gpu_backend(group) and (device is None or device.type == "cuda")
 

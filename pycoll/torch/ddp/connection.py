@@ -42,7 +42,10 @@ def takes_cpu_tensors(group: Any) -> bool:
 
 
 class Connection:
-    """A channel between the ranks of a process group, and their codec. Under PYCOLL_CODEC, its models share one."""
+    """The channel between the ranks of a process group, and their compression settings.
+
+    Under PYCOLL_CODEC, the models of a process group on one kind of device share a Connection.
+    """
 
     def __init__(self, group: Any, channel: Communicator | GroupChannel, compression: Compression | None) -> None:
         self.rank, self.size = dist.get_rank(group), dist.get_world_size(group)  # A lost rank does not change them.
@@ -51,7 +54,7 @@ class Connection:
         self.overlap, self.side_streams = BucketOverlap(compression), SideStreams()
 
     def channel_on(self, device: torch.device) -> Channel:
-        """Returns a channel for other calls than those of the buckets, which may be on another stream."""
+        """Returns a channel for calls other than the buckets' all-reduces. Such calls may be on another stream."""
         return self.channel.on(device) if isinstance(self.channel, GroupChannel) else self.channel
 
     def stats(self) -> dict[str, Any]:
@@ -83,7 +86,8 @@ def connect_by_communicator(
 def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.device) -> Connection:
     """Connects the ranks through the process group itself, whose CUDA backend is another, such as NCCL. Collective.
 
-    Settings that why_not_by_group() refuses on all ranks pass, since they may be meant for a model on the CPU.
+    Settings that why_not_by_group() rejects on all ranks raise no error here, since they may be meant for a model on
+    the CPU.
     """
     compression, error = None, ""
     try:

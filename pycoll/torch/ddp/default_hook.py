@@ -29,10 +29,10 @@ from .compression_hook import HookState
 from .connection import Connection
 from .plain_mean import PlainMean
 
-_SMALL_MODEL_BYTES = 4 * MIB  # On a near link, "auto" keeps DDP's buckets, and so its bits, up to this size.
+_SMALL_MODEL_BYTES = 4 * MIB  # Up to this size, "auto" keeps DDP's buckets and results on a low-latency link.
 _SPARSE_BYTES = 4 * MIB  # A sparse codec selects within a bucket, so the size is part of what a script means.
 _LOW_RANK_FACTOR = 8  # Each of its two factors takes an eighth of two bits, so its payloads are then as long.
-_NEAR_SECONDS = 0.008  # An empty all-reduce on such a link takes less.
+_LOW_LATENCY_SECONDS = 0.008  # A link has low latency if an empty all-reduce takes less than this.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
 _COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
@@ -42,10 +42,13 @@ _ONE_HOST = "all ranks are on one host"
 _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDictionary()
 
 
-class _ImposedState(HookState):
-    """The hook's state under PYCOLL_CODEC. connection: another model's, whose channel and "auto" it shares."""
+class _ImplicitState(HookState):
+    """The HookState that PYCOLL_CODEC installs without the script's knowledge.
 
-    _is_imposed = True
+    connection: that of another model, if any, with which this one shares the channel and the choice of codec="auto".
+    """
+
+    _is_implicit = True
 
     def __init__(self, option: Option, plain: PlainMean, device: torch.device, connection: Connection | None) -> None:
         self._option, self._plain, self._device, self._shared = option, plain, device, connection
@@ -60,7 +63,10 @@ class _ImposedState(HookState):
         return averaging
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
-        """Attaches the state, and logs the option's line in place of warnings about arguments the script never gave."""
+        """Attaches the state to the model, and logs whether PYCOLL_CODEC compresses its gradients.
+
+        The base class's warnings are omitted, since they concern arguments that the script never gave.
+        """
         self._attach(parameters)
         if not self._reducer.auto:
             result = "compresses its gradients" if any(map(self._reducer.takes, parameters)) else NO_MATRIX
@@ -70,8 +76,8 @@ class _ImposedState(HookState):
 class DefaultHook:
     """The communication hook that PYCOLL_CODEC installs.
 
-    It sets itself up at the first bucket, since that is collective, and a single rank may run a forward pass.
-    connections: those of the script's other models, by process group and kind of device.
+    Its set-up is collective, and so waits for the first bucket: a forward pass may run on a single rank. connections:
+    those of the script's other models, by process group and kind of device.
     """
 
     def __init__(self, group: Any, option: Option, connections: MutableMapping[Any, Connection] | None = None) -> None:
@@ -95,7 +101,10 @@ class DefaultHook:
         return self.plain.rescaled(self._state._start, bucket)
 
     def _set_up(self, bucket: Any) -> None:
-        """Makes the state, or finds an obstacle, unless the search for copies needs this pass. Collective."""
+        """Creates the hook's state, or decides to leave the gradients uncompressed on a single host. Collective.
+
+        It does neither while the CopySearch for replicated layers still needs uncompressed passes.
+        """
         device = bucket.buffer().device
         is_on_one_host = not spans_hosts(self._group, device)
         if self._search:
@@ -126,7 +135,7 @@ class DefaultHook:
             0
         ]:  # Ranks collect a dead model at different times.
             connection = None
-        state = _ImposedState(self._option, self.plain, device, connection)
+        state = _ImplicitState(self._option, self.plain, device, connection)
         self._connections[key] = state._connection
         if auto := state._reducer.auto:
             auto.caller, auto.optimizers = "DistributedDataParallel under PYCOLL_CODEC", stepped_optimizers
@@ -157,9 +166,10 @@ def known_obstacle(group: Any) -> str:
 
 
 def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> float | None:
-    """Returns the bucket size in MiB, or None for DDP's own, with which a model without a codec has its usual bits.
+    """Returns the bucket size in MiB, or None to keep DDP's default.
 
-    It is collective if may_measure.
+    With the default, a model that gets no codec has bitwise the same results as without pycoll. The call is collective
+    if `may_measure` is set.
     """
     if not all(parameter.is_cpu for parameter in trained):
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
@@ -174,7 +184,7 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
     channel = GroupChannel(group, cpu)
     latency = latency_of(channel)
-    if latency < _NEAR_SECONDS and model_bytes <= _SMALL_MODEL_BYTES:
+    if latency < _LOW_LATENCY_SECONDS and model_bytes <= _SMALL_MODEL_BYTES:
         return None
     sample = torch.from_numpy(np.random.default_rng(channel.rank).standard_normal(_SAMPLE_ELEMENTS, np.float32))
     seconds = math.inf
@@ -182,9 +192,9 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
         begin = time.perf_counter()
         channel.allreduce(sample, "avg")
         seconds = min(seconds, channel.allreduce(np.array([time.perf_counter() - begin]), "avg")[0] - latency)
-        if seconds <= _FAST_SECONDS or (seconds >= _SURELY_SLOW_SECONDS and (turn or latency < _NEAR_SECONDS)):
+        if seconds <= _FAST_SECONDS or (seconds >= _SURELY_SLOW_SECONDS and (turn or latency < _LOW_LATENCY_SECONDS)):
             break
-    if seconds <= _FAST_SECONDS and latency < _NEAR_SECONDS:
+    if seconds <= _FAST_SECONDS and latency < _LOW_LATENCY_SECONDS:
         return None
     speed = LinkSpeed.rounded(sample.nbytes / max(seconds, _FAST_SECONDS), latency)
     return bucket_bytes(model_bytes, least_bytes(speed)) / MIB

@@ -14,10 +14,10 @@ from .bucket_work import Enqueued
 
 
 class GroupAveraging(HookAveraging):
-    """Enqueues each bucket whole on a side stream, so the backward pass goes on meanwhile.
+    """Enqueues the averaging of each bucket on a side stream, where it overlaps with the backward pass.
 
-    A process group takes one array. To spare a copy, a codec that encodes alone gets DDP's bucket as it is: the exact
-    gradients are taken out, and the codec finds zeros in their place.
+    A process group's collective needs one contiguous array. To avoid a copy, a codec that encodes without communicating
+    gets DDP's bucket itself. The gradients that stay uncompressed are copied out first, and replaced by zeros.
     """
 
     @property

@@ -1,4 +1,4 @@
-"""The uncompressed average that DDP takes without a hook. With one, DDP leaves the division to the hook."""
+"""The uncompressed average that DDP computes without a hook. Once a hook is registered, the hook must divide."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,7 +20,10 @@ class PlainMean:
         return dist.all_reduce(buffer.mul_(1 / self._divisor()), group=self.group, async_op=True)
 
     def rescaled(self, hook: Callable[[Any], Any], bucket: Any) -> Any:
-        """Runs a hook that either calls start(), or divides by the number of all ranks. Returns its future."""
+        """Runs a hook, and returns its future, rescaled to the mean over the ranks that DDP's join() counts as active.
+
+        The hook must either call start(), which needs no rescaling, or divide by the number of all ranks.
+        """
         self._has_divided = False
         future = hook(bucket)
         if self._has_divided or (factor := self.group.size() / self._divisor()) == 1:

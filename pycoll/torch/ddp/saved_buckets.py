@@ -45,7 +45,10 @@ class BucketPlaces:
 
 
 class SavedBuckets:
-    """The buckets that a run has once DDP has rebuilt them. parameters: those that have names."""
+    """Records DDP's rebuilt bucket layout for checkpoints, and applies a loaded one in a resumed run's first passes.
+
+    parameters: the model's named parameters.
+    """
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = list(parameters)
@@ -69,7 +72,7 @@ class SavedBuckets:
         """Counts a pass. The first call is collective, and decides which passes use the loaded buckets."""
         if self._local_passes == 0:
             model = self._model() if self._loaded else None
-            early = int(one_bucket and bool(self._loaded)) if model is None else _early_passes(model)
+            early = int(one_bucket and bool(self._loaded)) if model is None else _passes_before_rebuild(model)
             self._loaded_layout_passes = range(max(early - self.passes, 0), early)
             numbers = {parameter: i for i, parameter in enumerate(self._parameters)}
             plan = [[numbers[p] for p in members] for members in self._loaded.values()], self._loaded_layout_passes
@@ -80,7 +83,10 @@ class SavedBuckets:
         self.passes += 1
 
     def cut(self, index: int, last: bool, parameters: list[torch.Tensor]) -> Layout:
-        """Returns the buckets to average when this one of DDP's arrives. Loaded buckets wait for DDP's last one."""
+        """Returns the buckets to average now that DDP has passed its bucket `index`.
+
+        While a loaded layout is in use, none are returned until DDP's last bucket arrives.
+        """
         if last and self._local_passes >= 2:
             self._unhook()
         self._last[index] = parameters
@@ -95,8 +101,8 @@ class SavedBuckets:
         if self._loaded and (not self._last or self._local_passes <= self._loaded_layout_passes.stop):
             return list(self._loaded.values())
         model = self._model() if 0 < self._local_passes <= 2 else None
-        if model is not None and self._local_passes <= _early_passes(model):
-            return _rebuilt(model, [self._parameters[number] for number in self._order])
+        if model is not None and self._local_passes <= _passes_before_rebuild(model):
+            return _predict_rebuilt_buckets(model, [self._parameters[number] for number in self._order])
         return list(self._last.values())
 
     def _model(self) -> Any:
@@ -117,14 +123,14 @@ def _averaged_by(model: Any) -> list[torch.Tensor]:
     return [parameter for parameter in model._module_parameters if parameter.requires_grad]
 
 
-def _early_passes(model: Any) -> int:
-    """Returns the number of passes before DDP rebuilds its buckets; 0 if it never does, or may skip its last one."""
+def _passes_before_rebuild(model: Any) -> int:
+    """Returns the number of passes before DDP rebuilds its buckets; 0 if it never does, or may skip its last bucket."""
     if getattr(model, "skip_all_reduce_unused_params", False):
         return 0
     return 2 if model.static_graph else 0 if model.find_unused_parameters else 1
 
 
-def _rebuilt(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+def _predict_rebuilt_buckets(model: Any, order: list[torch.Tensor]) -> list[list[torch.Tensor]]:
     """Predicts the buckets that DDP will build for gradients in this order.
 
     DDP cannot be asked for them, since its own rebuilding is collective.

@@ -16,9 +16,10 @@ from .buffers import Packing
 
 
 class AutoReductions:
-    """The reduce-scatters, or the all-reduces, of all parameter groups on one mesh, which share one choice.
+    """The reduce-scatters, or the all-reduces, of all parameter groups on one mesh, which share a codec choice.
 
-    comm: carries them. across: spans the mesh's other dimension. Construction is collective over `across`.
+    comm: the communicator of the reductions. across: the communicator along the mesh's other dimension. Construction is
+    collective over `across`.
     """
 
     def __init__(
@@ -32,9 +33,10 @@ class AutoReductions:
     def timing(
         self, reducer: Reducer, packing: Packing | None, like: torch.Tensor, *, is_partial: bool = False
     ) -> Iterator[None]:
-        """Times a parameter group's reduction, after letting "auto" change its choice.
+        """Times a parameter group's reduction, after letting codec="auto" change its choice.
 
-        is_partial: no all-reduce follows. Replicas may run different numbers of such passes, so none decides anything.
+        is_partial: no all-reduce between replicas follows. Replicas may run different numbers of such passes, so the
+        choice never changes in one of them.
         """
         elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
         dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.

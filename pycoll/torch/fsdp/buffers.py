@@ -24,9 +24,9 @@ class Span:
 
 
 class Packing:
-    """Divides rows into an array of floats for the codec, and one that travels as it is.
+    """Splits the rows of an FSDP2 buffer into a `lossy` float array for the codec, and an uncompressed `exact` array.
 
-    A shard that is encoded begins with a block of its own. dtypes: each parameter's type. dtype: the buffer's.
+    Each encoded shard starts at a block boundary of the codec. dtypes: each parameter's type. dtype: the buffer's type.
     exact: parameters that are not encoded, whatever their size.
     """
 
@@ -88,7 +88,7 @@ def copied_parameters(parameters: Sequence[Any]) -> set[Any]:
 
 
 class SymmetricBuffers:
-    """Host memory that the ranks of a node read in place, for what travels without a codec.
+    """Host memory that the ranks of a node read in place, for data that is sent without a codec.
 
     FSDP asks for memory outside its collectives, where ranks must not wait for each other. So a rank takes a buffer
     only if one is free and large enough, and ordinary memory otherwise; buffers grow inside collectives.

@@ -30,7 +30,7 @@ class Link:
 
 @dataclass
 class Passes:
-    """Counts a parameter group's reduce-scatters, as the step of random numbers and schedules.
+    """Counts a parameter group's reduce-scatters. Codecs use the count as their step, for random seeds and schedules.
 
     The all-gathers of a forward and its backward pass see the same count, and so give the same weights.
     """
@@ -80,9 +80,10 @@ class AllGather:
         return None
 
     def _needs_thread(self, link: Link) -> bool:
-        """Returns whether the all-gather must run on a host thread: between machines, a prefetch cannot just enqueue.
+        """Returns whether the all-gather must run on a host thread.
 
-        It does not on a mesh of several dimensions, whose other collectives would launch in no agreed order with it.
+        Between machines it must, since a prefetch cannot simply be enqueued on a stream. The exception is a mesh of
+        several dimensions, where ranks could launch the all-gather and the other collectives in different orders.
         """
         return link.spans_machines and all(p.sharded_param.device_mesh.ndim == 1 for p in self._group.fsdp_params)
 
@@ -179,15 +180,16 @@ def gradient_packing(group: Any, compression: Compression | None, row: torch.Ten
         return None
     parameters = reduced_parameters() or [p for p in group.fsdp_params if p.sharded_param.requires_grad]
     packing = Packing(
-        compression, parameters, [row.dtype] * len(parameters), row.dtype, _would_drift(group, compression)
+        compression, parameters, [row.dtype] * len(parameters), row.dtype, _drift_prone_parameters(group, compression)
     )
     return packing if packing.lossy and packing.width == row.numel() else None
 
 
-def _would_drift(group: Any, compression: Compression) -> Container[Any]:
+def _drift_prone_parameters(group: Any, compression: Compression) -> Container[Any]:
     """Returns the parameters that tensor parallelism replicates, if its ranks could round them differently.
 
-    Each mesh chooses by itself under "auto", and a residual also depends on the gradients beside it.
+    That can happen with codec="auto", where each mesh chooses its own codec, and with error feedback, where a residual
+    also depends on the neighbouring gradients in the buffer.
     """
     return group._pycoll_copied if compression.feedback or isinstance(compression.codec, AutoCodec) else ()
 
@@ -195,7 +197,7 @@ def _would_drift(group: Any, compression: Compression) -> Container[Any]:
 def _rows(
     packing: Packing, link: Link, buffers: SymmetricBuffers, like: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Returns the lossy and the exact array to send, with a row for each rank. Collective."""
+    """Allocates the arrays for the compressed and the uncompressed data, with a row for each rank. Collective."""
     ranks = link.comm.size
     count = ranks * packing.exact_width
     buffers.reserve(count * like.dtype.itemsize, like.device)

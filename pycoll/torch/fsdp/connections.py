@@ -1,4 +1,4 @@
-"""The communicators over FSDP2's process groups, and the choices of "auto" on them."""
+"""The communicators over FSDP2's process groups, and the state of codec="auto" for each mesh."""
 
 from dataclasses import replace
 from typing import Any
@@ -41,7 +41,7 @@ class Connections:
         return self.links[group]
 
     def duplicate(self, replicas: Link) -> Communicator:
-        """Returns a second communicator between the replicas, for the exact gradients."""
+        """Returns a second communicator between the replicas, for the uncompressed gradients."""
         if replicas not in self._duplicates:
             self._duplicates[replicas] = replicas.comm.dup()
         return self._duplicates[replicas]

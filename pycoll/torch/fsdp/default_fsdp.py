@@ -41,8 +41,8 @@ class _Replaceable(_Default):
         return self._scatter(*args, **named)
 
 
-class _ImposedState(FSDPState):
-    _is_imposed = True
+class _ImplicitState(FSDPState):
+    _is_implicit = True
 
     def __init__(self, connections: Connections | None, *args: Any, caller: str) -> None:
         self._shared = connections
@@ -59,7 +59,10 @@ class _ImposedState(FSDPState):
 
 
 class Setup:
-    """Compresses a root module from its first pass on, or once the search has ruled out copies of its layers."""
+    """Installs compression on a root FSDP module under PYCOLL_CODEC.
+
+    It does so before the first pass, or once a CopySearch has shown that no other ranks replicate the module's layers.
+    """
 
     def __init__(self, model: torch.nn.Module, option: Option, shared: Shared) -> None:
         self._model, self._option, self._shared = model, option, shared
@@ -67,13 +70,15 @@ class Setup:
         self._search: copies.CopySearch | None = None
         self._handles: list[Any] = []
         self._report = _reporter(option, _meshes_of(self._groups))
-        self._scattering: list[Any] | None = None  # Once it is set up, these groups have got pycoll's reduce-scatter.
+        self._compressed_groups: list[Any] | None = (
+            None  # Once it is set up, these groups have got pycoll's reduce-scatter.
+        )
 
     def begin_pass(self) -> None:
-        """Sets the model up before a pass, if that is still due. Collective over the model's meshes until then."""
-        if self._scattering is None:
+        """Tries to install compression before a pass. Collective over the model's meshes, until set-up has finished."""
+        if self._compressed_groups is None:
             self._set_up()
-        elif not all(map(_is_compressed, self._scattering)):
+        elif not all(map(_is_compressed, self._compressed_groups)):
             self._report(_REPLACED)
 
     def _set_up(self) -> None:
@@ -88,7 +93,7 @@ class Setup:
             return
         if not (search and search.begin_pass(device)):
             compress(self._model, self._option, self._shared)
-            self._scattering = list(filter(_is_compressed, self._groups))
+            self._compressed_groups = list(filter(_is_compressed, self._groups))
             return
         self._handles = [
             each.sharded_param.register_post_accumulate_grad_hook(lambda p: search.publish(p, p.grad))
@@ -119,7 +124,9 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
         return report(f"stays as it is, since {why}")
     compression: Compression | None = without_residual(caller, option.codec) if shards else None
     arguments = model, compression, None, timeout_of(dimensions[0]), option.codec if replicas else None
-    shared[key] = connections = _ImposedState(None if is_first else connections, *arguments, caller=caller)._connections
+    shared[key] = connections = _ImplicitState(
+        None if is_first else connections, *arguments, caller=caller
+    )._connections
     for _, auto in connections.auto_codecs():
         auto.optimizers = stepped_optimizers
         auto.add_model()

@@ -35,7 +35,8 @@ def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
 class AllReduce:
     """A proxy of the replicas' process group. group: torch's FSDPParamGroup.
 
-    exact_comm: carries the exact gradients beside the encoded ones, so that the link's latency is paid once.
+    exact_comm: sends the uncompressed gradients concurrently with the encoded ones, so that the link's latency is paid
+    once.
     """
 
     auto: AutoReductions | None = None

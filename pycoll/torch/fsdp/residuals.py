@@ -16,9 +16,10 @@ from .buffers import Packing, Span
 
 
 class Residuals:
-    """Arranges a store's residuals as each reduction needs them. Under a GradScaler they stay scaled.
+    """Runs a parameter group's reductions with error feedback, and keeps the residuals in the layout that each needs.
 
-    names: those of torch's FSDPParams, which are the store's keys. comm: None if this collective does not exist.
+    Under a GradScaler the residuals stay scaled. names: the name of each of torch's FSDPParams, which are the keys of
+    the residuals. comm: None if this collective does not exist.
     """
 
     def __init__(self, compression: Compression | None, names: Mapping[Any, str], comm: Communicator | None) -> None:
@@ -52,9 +53,9 @@ class Residuals:
         step: int,
         out: torch.Tensor | None = None,
     ) -> None:
-        """Scatters the reduced rows, of which `out` gets this rank's, or all-reduces flat shards in place.
+        """Reduce-scatters `rows` into `out`, or without `out` all-reduces flat shards in place. Collective.
 
-        The parameter group's only reduction is a whole pass, and is called in the backward pass. Collective.
+        It is called once per backward pass for the parameter group, so each call counts as a whole pass of the Reducer.
         """
         reducer = self.reducer
         reducer.note_gradient()

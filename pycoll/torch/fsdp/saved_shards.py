@@ -16,10 +16,11 @@ def shard_of(parameter: Any) -> list[int]:
 
 
 def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ranks: int) -> list[dict[str, Any]]:
-    """Returns the states that ranks of this model have saved. Another stage of a pipeline may have the same names.
+    """Returns the states that were saved by ranks of this model, and not of another pipeline stage.
 
-    members: the model's ranks. A rank inherits from those that equal it modulo `ranks`, so after a change of that
-    number they are of its model only if the models' ranks alternate.
+    Another stage may have the same parameter names. members: the model's ranks. A rank inherits the states of the saved
+    ranks that are congruent to it modulo `ranks`. So after a change of the world size, those states are known to belong
+    to this model only if ranks are assigned to the models round-robin.
     """
     if len(members) in (0, ranks):
         return states

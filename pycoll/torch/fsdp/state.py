@@ -58,7 +58,7 @@ class _Group:
 class FSDPState(ModelFeedback):
     """The communicators and residuals of a model's FSDP modules. Created by :func:`compress_fsdp`."""
 
-    _is_imposed = False  # The script does not know of it, and keeps torch's collectives wherever there is no codec.
+    _is_implicit = False  # The script does not know of it, and keeps torch's collectives wherever there is no codec.
 
     def __init__(
         self,
@@ -94,20 +94,20 @@ class FSDPState(ModelFeedback):
             shard_residuals = Residuals(summing, names, replicas.comm if replicas else None)
             group_state = _Group(group, names, Passes(), residuals, shard_residuals)
             scatter = None
-            if link and (compression or not self._is_imposed):
+            if link and (compression or not self._is_implicit):
                 scatter = ReduceScatter(group, scattering, group_state.passes, link, group_state.residuals)
                 scatter.auto = scatters
                 gather = AllGather(group, weights, group_state.passes, link, after_forward)
                 self._replace_collectives(module, group, gather, scatter)
             if replicas and summing:
                 # Replicas may run different numbers of reduce-scatters, but checkpoints have one count for both.
-                passes = Passes() if self._is_imposed else group_state.passes
+                passes = Passes() if self._is_implicit else group_state.passes
                 group_state.all_reduce = AllReduce(
                     group, summing, passes, connections.duplicate(replicas), shard_residuals
                 )
                 group_state.all_reduce.auto, group_state.all_reduce.counts_passes = (
                     sums,
-                    scatter is None or self._is_imposed,
+                    scatter is None or self._is_implicit,
                 )
             self._groups.append(group_state)
             group._pycoll_state, group._pycoll_copied = self, copied  # The caller need not keep the state.

@@ -36,7 +36,7 @@ class BufferPool:
         self._shared: dict[torch.device, Buffers] = {}
 
     def shared(self, device: torch.device) -> Buffers:
-        """Returns the set for exchanges that the stream waits for before another slice goes on."""
+        """Returns the buffers that all slices share, for exchanges that end before another slice continues."""
         return self._shared.setdefault(device, Buffers(device))
 
     @contextmanager

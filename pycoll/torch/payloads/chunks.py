@@ -8,11 +8,11 @@ _ALIGNMENT_ELEMENTS = 256  # Long chunks begin at multiples of so many elements,
 
 
 class Chunks:
-    """A division of an array in which each rank owns one chunk. Each host has one *agent* for every chunk, which gets
-    the host's sum of it.
+    """Divides an array into one chunk per rank, its *owner*, whose rank identifies the chunk.
 
-    An owner is its own agent. The chunks lie in such an order that those of any agent are consecutive, also on hosts
-    of unequal sizes. hosts: each rank's host. Chunks are identified by their owners.
+    On each host, one rank is the chunk's *agent*: it receives the host's sum of that chunk. On the owner's host, the
+    agent is the owner. Chunks are ordered so that those of any agent are consecutive, even if hosts have different
+    numbers of ranks. hosts: each rank's host.
     """
 
     def __init__(self, hosts: Sequence[object], count: int) -> None:

@@ -3,8 +3,9 @@
 Under tensor parallelism they do, and the copies stay equal only because each group computes the same average. A codec
 would round them differently in each group. Scripts often arrange that by hand, so only the gradients show it.
 
-The groups share no collective that pycoll could add to, and other ranks may train nothing. So each group leaves digests
-of its first averages in torch's store, and reads them one pass later. Groups that compute together have met by then.
+The groups have no common collective that pycoll could extend, and other ranks may train nothing. So each group leaves
+digests of its first averages in torch's store, and reads them one pass later. Groups that compute together have
+synchronized by then.
 
 Independent models that start from one seed on the same data look like copies too, until their training differs. So
 layers that have matched are compared again, at growing intervals.
@@ -73,7 +74,7 @@ class CopySearch:
         self._store.append(key, f"{dist.get_rank()} ")
 
     def _compare(self, device: torch.device) -> bool:
-        """Keeps the candidates whose keys another group has published too. Returns whether the search goes on."""
+        """Keeps the candidates whose keys another group has published too. Returns whether the search continues."""
         keys = [key for own in self._candidates.values() for key in own]
         publishers = self._store.multi_get(keys) if keys else []
         shared = {key for key, ranks in zip(keys, publishers, strict=True) if len(set(ranks.split())) > 1}

@@ -25,13 +25,13 @@ _OPS = {"avg": dist.ReduceOp.SUM, "max": dist.ReduceOp.MAX}
 
 
 class GroupChannel:
-    """The Channel of a process group. Its calls are collective, and go on the current stream.
+    """Implements Channel over a torch process group. Its calls are collective, and run on the current stream.
 
     It reuses its buffers at once, so all its compressed calls must be on one stream.
 
     device: the one that numbers and objects are sent from. hosts: each rank's host; by default all differ.
-    sized_for: the widest of several codecs that take turns on the same residuals. Slices decide which elements a rank
-    encodes, so they must not change with the codec.
+    sized_for: the codec with the largest payloads, if several codecs alternate on the same residuals. Slices decide
+    which elements a rank encodes, so they must not change with the codec.
     """
 
     def __init__(

@@ -50,7 +50,8 @@ def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.devi
 def _await_option(group: Any) -> None:
     """Waits in the store until all ranks show that they have PYCOLL_CODEC.
 
-    A rank without it would answer the next collective with another one, on which Gloo aborts.
+    A rank without it would make a different collective call than this rank's next one, and Gloo aborts on such a
+    mismatch.
     """
     if group not in c10d._world.pg_map:  # Only a group that torch has registered has a store.
         return

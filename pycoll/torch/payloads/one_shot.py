@@ -13,7 +13,8 @@ from .two_shots import Encoding
 def takes_one_shot(codec: Codec, ranks: int) -> bool:
     """Returns whether the ranks exchange whole payloads, by the same rule as a communicator.
 
-    Two ranks send no more bytes that way, and a coarse code would add much error to the sum.
+    With two ranks, that sends no more bytes than a two-shot all-reduce. It also avoids encoding the sum, to which a
+    coarse code would add much error.
     """
     return ranks == 2 and isinstance(codec, Elias)
 

@@ -25,9 +25,10 @@ _BUFFER_BYTES, _SLICE_ELEMENTS = 60_000_000, 64 << 20
 
 
 class Slices:
-    """Averages arrays of `count` elements with a quantizer. hosts: each rank's, or empty if each encodes its own.
+    """Averages arrays of `count` elements with a quantizer, slice by slice.
 
-    codec: the one whose payloads the slices are sized for. like: has the arrays' type and device.
+    hosts: each rank's host, or empty if each rank encodes its own gradients. codec: the codec whose payloads the slices
+    are sized for. like: a tensor with the arrays' type and device.
     """
 
     def __init__(
@@ -84,9 +85,10 @@ class Slices:
         run_in_pairs(steps(*each, place) for each, place in zip(self._slices, places, strict=True))
 
     def collect(self, residual: torch.Tensor, layout: FlatLayout, earlier: Mapping[Any, torch.Tensor]) -> None:
-        """Fills a residual of `spans` with the sum of what this host's ranks have kept before. Collective.
+        """Fills `residual`, which covers `spans`, with the sum of the earlier residuals on this host. Collective.
 
-        earlier: by parameter. Other buckets, or another job, may have given this rank other elements to encode.
+        earlier: this rank's earlier residuals, by parameter. They may cover other elements than `spans`, if they come
+        from other buckets or from another job.
         """
         payloads, buffers = _core.Payloads(residual), Buffers(residual.device)  # The pool is another stream's.
         for (part, shots), place in zip(self._slices, self._packed, strict=True):

@@ -24,19 +24,20 @@ Counts = Mapping[int, int]
 
 
 def all_gather(out: torch.Tensor, x: torch.Tensor, group: Any) -> Steps:
-    return _awaiting([_all_gather(out, x, group, async_op=True)])
+    return _wait_steps([_all_gather(out, x, group, async_op=True)])
 
 
 def all_to_all(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
     incoming, outgoing = ([each.get(rank, 0) for rank in range(group.size())] for each in (received, sent))
-    return _awaiting([dist.all_to_all_single(out, x, incoming, outgoing, group, async_op=True)])
+    return _wait_steps([dist.all_to_all_single(out, x, incoming, outgoing, group, async_op=True)])
 
 
 def exchange(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
     """Starts an all-to-all in which most parts are empty. Collective.
 
-    Each message of a batch costs the host about as much as a whole collective. But an all-to-all makes NCCL connect all
-    pairs, also those whose parts are empty, which a large group cannot afford.
+    A small group uses a real all-to-all, since each point-to-point message costs the host about as much as a whole
+    collective. A large group uses a batch of such messages, since an all-to-all makes NCCL connect all pairs of ranks,
+    even those whose parts are empty.
     """
     return (all_to_all if group.size() <= _MOST_CONNECTED else _batch)(out, received, x, sent, group)
 
@@ -45,7 +46,8 @@ class Neighbours:
     """The ranks of a group that are on this rank's host. Construction is collective over the group.
 
     They cannot use the group's all-to-all: NCCL sends its empty parts too, and so waits for every other host. They get
-    a subgroup, unless the job has ranks outside the group, which would not make one. Then they send messages.
+    a subgroup, unless the job has ranks outside the group, which would not make one. In that case they use
+    point-to-point messages.
     """
 
     def __init__(self, group: Any, ranks: Sequence[int]) -> None:
@@ -72,14 +74,14 @@ def _batch(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, g
         for peer, tensor in tensors.items()
         if tensor.numel()
     ]
-    return _awaiting(dist.batch_isend_irecv(messages) if messages else [])
+    return _wait_steps(dist.batch_isend_irecv(messages) if messages else [])
 
 
 def _parts(x: torch.Tensor, counts: Counts) -> dict[int, torch.Tensor]:
     return dict(zip(counts, x.split(list(counts.values())), strict=True)) if counts else {}
 
 
-def _awaiting(works: list[Any]) -> Steps:
+def _wait_steps(works: list[Any]) -> Steps:
     yield
     for work in works:
         work.wait()

@@ -34,7 +34,7 @@ class TwoShots:
 
     def __init__(self, group: Any, hosts: Sequence[Hashable], count: int) -> None:
         self._group, self._rank, self._ranks = group, group.rank(), group.size()
-        self._has_levels = len(set(hosts)) < self._ranks
+        self._is_hierarchical = len(set(hosts)) < self._ranks
         chunks = self._chunks = Chunks(hosts, count)
         self._owners = chunks.of_agents(chunks.neighbours[self._rank])
         self._counts = {rank: sum(map(chunks.counts.__getitem__, owners)) for rank, owners in self._owners.items()}
@@ -59,10 +59,10 @@ class TwoShots:
         sizes = {owner: lengths[count] for owner, count in chunks.counts.items()}
         # A host's sum is divided at once, or float16 payloads would overflow where DDP does not. Only a residual with a
         # bound, which every lossy codec has, can then stay in units of a rank's gradient.
-        early, late = (self._ranks, 1) if self._has_levels and rule[0] else (1, self._ranks)
+        early, late = (self._ranks, 1) if self._is_hierarchical and rule[0] else (1, self._ranks)
         terms = x
-        if self._has_levels:
-            terms = _wide_like(x[span])
+        if self._is_hierarchical:
+            terms = _float32_like(x[span])
             self.sum_in_host(payloads, terms, x, early, scratch)
 
         sent = {owner: sizes[owner] for owner in self._owners[rank] if owner != rank}
@@ -70,30 +70,30 @@ class TwoShots:
         payloads.encode(core, terms, residual, parts, outgoing, step, rank, index + span.start, early, rule)
         received = {agent: sizes[rank] for agent in self._agents if agent != rank}
         incoming = buffers.take("received", sum(received.values()))
-        yield from (exchange if self._has_levels else all_to_all)(incoming, received, outgoing, sent, self._group)
+        yield from (exchange if self._is_hierarchical else all_to_all)(incoming, received, outgoing, sent, self._group)
 
         begin, count, offsets = chunks.begins[rank], chunks.counts[rank], _offsets(received)
         chunk = slice(begin - span.start, begin - span.start + count)
         own, kept = terms[chunk], None if residual is None else residual[chunk]
         # Under a bound, the encoder judges the residual against the sum.
-        mean, added = _wide_like(own), None if rule[0] else kept
+        mean, added = _float32_like(own), None if rule[0] else kept
         payloads.sum(core, mean, own, added, [offsets.get(agent) for agent in self._agents], incoming, late)
         del outgoing, incoming, terms, own
 
         # An all-gather needs the payloads equally long. Otherwise they lie in the order in which this rank gets them.
         agents = sorted(self._owners, key=rank.__ne__)
         room = {owner: sizes[owner] for agent in agents for owner in sorted(self._owners[agent], key=agent.__ne__)}
-        room = room if self._has_levels else dict.fromkeys(range(self._ranks), max(sizes.values()))
+        room = room if self._is_hierarchical else dict.fromkeys(range(self._ranks), max(sizes.values()))
         wires = buffers.take("received", sum(room.values()))
-        result = wires[: room[rank]] if self._has_levels else buffers.take("sent", room[rank])
+        result = wires[: room[rank]] if self._is_hierarchical else buffers.take("sent", room[rank])
         payloads.encode(core, mean, kept, [(0, count, 0)], result, step, _NO_RANK, index + begin, self._ranks, rule)
         del mean
-        if self._has_levels:
+        if self._is_hierarchical:
             held = len(result) + sum(sent.values())
-            copies = _repeated(result, len(received), buffers, "sent")
+            copies = _copy_per_peer(result, len(received), buffers, "sent")
             yield from exchange(wires[len(result) : held], sent, copies, received, self._group)
             neighbour_bytes = {agent: sum(map(sizes.__getitem__, self._owners[agent])) for agent in agents[1:]}
-            copies = _repeated(wires[:held], len(neighbour_bytes), scratch, "scratch")
+            copies = _copy_per_peer(wires[:held], len(neighbour_bytes), scratch, "scratch")
             self._neighbours.exchange(wires[held:], neighbour_bytes, copies, dict.fromkeys(neighbour_bytes, held))
         else:
             yield from all_gather(wires, result, self._group)
@@ -112,7 +112,7 @@ class TwoShots:
         payloads.sum_arrays(out, terms.split([count] * neighbours), divisor)
 
 
-def _repeated(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str) -> torch.Tensor:
+def _copy_per_peer(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str) -> torch.Tensor:
     """Returns a copy of the payload for each peer, since an all-to-all cannot send the same memory to several."""
     if peers == 1:
         return payload
@@ -121,7 +121,7 @@ def _repeated(payload: torch.Tensor, peers: int, buffers: Buffers, purpose: str)
     return copies
 
 
-def _wide_like(x: torch.Tensor) -> torch.Tensor:
+def _float32_like(x: torch.Tensor) -> torch.Tensor:
     """Returns memory for float32 sums that replace `x`, which is `x` itself if possible."""
     return x if x.dtype == torch.float32 else torch.empty_like(x, dtype=torch.float32)
 
