@@ -12,7 +12,7 @@ from .sampling import Everyone
 
 
 def restore(ledger: Ledger, saved: Entries, present: Mechanism) -> None:
-    """Adds the rounds of a server's state dict. Raises InvalidArgument, and then changes nothing.
+    """Merges the rounds in a server's state dict into `ledger`, or raises InvalidArgument and changes nothing.
 
     A state without a ledger has only counts of rounds, which are assumed to have run with the `present` mechanism.
     """

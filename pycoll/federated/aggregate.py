@@ -43,14 +43,14 @@ class Aggregate:
 
         By default it keeps all updates, and calls the rule once.
         """
-        return _Stack(self)
+        return _StackingAccumulator(self)
 
     def fewest_updates(self) -> int:
         """Returns the minimum number of updates. A deployed server begins no round with fewer parties."""
         return 1
 
 
-class _Stack:
+class _StackingAccumulator:
     def __init__(self, rule: Aggregate) -> None:
         self._rule = rule
         self._updates: list[np.ndarray] = []
@@ -102,7 +102,7 @@ class Mean(Aggregate):
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
         """Returns a running mean, which adds each update on arrival, unless a subclass has a rule of its own."""
-        return RunningMean(parameters.size) if type(self).__call__ is Mean.__call__ else _Stack(self)
+        return RunningMean(parameters.size) if type(self).__call__ is Mean.__call__ else _StackingAccumulator(self)
 
 
 @dataclass(frozen=True)

@@ -39,9 +39,9 @@ class Coordinator:
     def train(
         self, method: Method, number: int, link: Link, await_missing: Callable[[], list[int]], config: bytes
     ) -> Round:
-        """Trains one round, with retries if it is void, and returns the last attempt.
+        """Trains one round, and returns its last attempt. An attempt that is void (discarded) may be retried.
 
-        await_missing: is called after a void attempt, and returns the clients available for a retry, if any.
+        await_missing: called after a void attempt; returns the clients that are available for a retry, if any.
         """
         random, sample, clients = self._sampler(method, number), method.sample, self.cohort.count
         mechanism, schema = self.mechanism(method), replace(self.schema, method=method)

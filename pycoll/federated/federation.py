@@ -63,13 +63,13 @@ class Federation:
     Raises MismatchError if ranks disagree. The death of a rank ends run() with PeerFailed, as everywhere in pycoll;
     resume from a `state_dict`, or from a file of `save`.
 
-    deployment: a Server or a Party, which makes this process that one, without a communicator; by default what
-    `pycoll federate` has said. `parties` then has the server's names of the clients, by number.
+    deployment: a Server or a Party, which gives this process that role, without a communicator; by default the one that
+    `pycoll federate` has set. `parties` then has the server's names of the clients, by number.
 
     frozen: for the frozen weights in the flat array of TorchClients. With "shared", the federation keeps a copy, sends
-    it once to those who have others, and saves it. With "local", they belong to each model. With "average", they travel
-    and change like all weights. The default is "shared", or "local" for clients with `optimizer` or without `loss`.
-    Only with "average" may they be trained or unfrozen later.
+    it once to the processes whose frozen weights differ, and saves it. With "local", they belong to each model. With
+    "average", they travel and change like all weights. The default is "shared", or "local" for clients with `optimizer`
+    or without `loss`. Only with "average" may they be trained or unfrozen later.
 
     With "shared" or "local", noise, codecs and the server's rule leave frozen weights unchanged. The arrays of a custom
     Aggregate or server optimizer have them, but not with "local". Shared ones that the program writes to `parameters`

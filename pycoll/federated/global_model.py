@@ -18,7 +18,8 @@ from .shared_model import Sizes
 class GlobalModel:
     """The global parameters, and the server's optimizer.
 
-    `exact` is float64 on the server. `rounded` is what clients get, and what a program's writes change.
+    `exact` holds the parameters, in float64 on the server. `rounded` holds them in the clients' dtype: it is sent to
+    the clients, and the user's program may write to it.
     """
 
     def __init__(self, schema: Schema, parameters: np.ndarray, *, is_server: bool) -> None:
@@ -55,7 +56,7 @@ class GlobalModel:
         self._shown, self._shown_digest = array if array.size > taken.size else None, None
 
     def written(self) -> np.ndarray:
-        """Returns `rounded`, including the program's writes to the array with frozen weights that shown() returned."""
+        """Returns the exchanged parameters, including any writes of the user's program to the result of shown()."""
         return self.rounded if self._shown is None else self._model.exchanged(self._shown)
 
     def receive(self, parameters: np.ndarray) -> None:
@@ -69,9 +70,9 @@ class GlobalModel:
         return bool(stepped)
 
     def take_writes(self) -> np.ndarray | None:
-        """Applies the writes of the server's program to `exact`.
+        """Copies into `exact` what the user's program on the server has written to the parameters.
 
-        Returns the program's array if its shared frozen weights differ from the federation's.
+        Returns the program's array if its shared frozen weights differ from the federation's, and otherwise None.
         """
         kept, shown = self._model.kept, self._merge_shown()
         if self._is_lent and self._is_server:

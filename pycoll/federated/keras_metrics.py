@@ -18,7 +18,7 @@ class MetricStates:
 
     Keras builds a model's metrics on the first batch, which a server never has. So this builds a second container.
     predict: returns the outputs for a batch, or None; it is called only for a model that does not declare its outputs.
-    is_custom: the program's own code stands between the model and the values that a client reports.
+    is_custom: user code may change the metric values before a client reports them.
     Raises what Keras raises if that does not suffice to build the metrics.
     """
 
@@ -27,7 +27,7 @@ class MetricStates:
         named: dict[str, Any] = {}
         weighted: list[str] = []
         if own := next((each for each in model.metrics if each.name == _COMPILED), None):
-            self._container = container = _built_like(own, _outputs_of(model, predict))
+            self._container = container = _build_metrics_copy(own, _outputs_of(model, predict))
             named = dict(zip(container.result(), container.metrics, strict=True))
             weighted = list(named)[len(named) - len(keras.tree.flatten(own._user_weighted_metrics or [])) :]
         #: The names that compile() gives to scalars.
@@ -44,7 +44,10 @@ class MetricStates:
         self.count = sum(math.prod(each.shape) for each in self._variables)
 
     def read(self, values: Mapping[str, float]) -> tuple[np.ndarray, set[str]]:
-        """Returns the metrics' variables after a client's pass, and the names in `values` that follow from them."""
+        """Returns the metrics' variables as a flat array, and the names in `values` that can be computed from them.
+
+        values: the metrics that a client has just computed.
+        """
         own = [each for each in self._model.metrics if each.name == _COMPILED]
         parts = [keras.ops.convert_to_numpy(each).ravel() for each in _variables_of([*own, *self._others])]
         states = np.concatenate([np.empty(0), *parts])
@@ -78,7 +81,7 @@ def _outputs_of(model: Any, predict: Callable[[], Any]) -> Any:
     return keras.tree.map_structure(lambda each: keras.ops.zeros([n or 1 for n in each.shape], each.dtype), declared)
 
 
-def _built_like(compiled: Any, outputs: Any) -> Any:
+def _build_metrics_copy(compiled: Any, outputs: Any) -> Any:
     """Returns a built copy of compile()'s metrics container, which shares the user's metric objects.
 
     The stand-in targets only decide which kind of mean a name such as "accuracy" is.

@@ -80,7 +80,10 @@ class Ledger:
         return shared + max(local.values(), key=_privacy_loss, default=Counter())
 
     def assume(self, mechanism: Mechanism, rounds: int, asked: Mapping[int, int]) -> None:
-        """Accounts for a state without a ledger. The first assumption holds for all such states that follow."""
+        """Adds the rounds of a state that was saved without a ledger, assuming that they ran with `mechanism`.
+
+        asked: each client's number of updates. Later calls reuse the mechanism of the first call.
+        """
         mechanism = next((each for run, each, _ in self._counts if run == _ASSUMED), mechanism)
         counts = {_ROUNDS: rounds, **(asked if mechanism.kind == "local" else {})}
         self.merge(Counter({(_ASSUMED, mechanism, client): count for client, count in counts.items()}))

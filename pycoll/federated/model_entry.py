@@ -29,7 +29,7 @@ def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
 class ModelEntry:
     """The parsed entry "model" of a state.
 
-    constant: the tensors that were not exchanged. is_averaged: whether the server took updates of frozen weights.
+    constant: the tensors that were not exchanged. is_averaged: whether the server accepted updates of frozen weights.
     """
 
     sizes: Sizes = None

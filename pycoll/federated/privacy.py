@@ -96,7 +96,7 @@ class Mechanism(NamedTuple):
     def of(at_clients: Privacy | None, at_server: Privacy | None, rate: float) -> Mechanism:
         """Returns the mechanism that results from the clients' privacy settings and the server's.
 
-        The two differ if a program replaces the server's method: clients go on clipping as they did.
+        The two differ if a program replaces the server's method: clients keep clipping with their original settings.
         Raises InvalidArgument for a number that is out of range.
         """
         if isinstance(at_clients, Local):

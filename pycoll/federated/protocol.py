@@ -81,8 +81,9 @@ class Request:
 class Reply:
     """One client's answer to a Request.
 
-    body: uint8[bytes], or an object that numpy.asarray() turns into that. why: is never sent. If the server has made
-    the reply in a client's place, it is the reason, as the end of a sentence about that client.
+    body: uint8[bytes], or an object that numpy.asarray() turns into that. why: set only in a reply that the server
+    creates for a client that gave no valid one, and never sent. It is the reason, phrased to follow the client's name
+    in a message.
     """
 
     kind: Kind

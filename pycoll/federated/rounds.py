@@ -58,7 +58,7 @@ class Report:
 
 @dataclass
 class Cohort:
-    """The set of all clients, as rounds see it.
+    """The number and names of a federation's clients, and the state that their rounds share.
 
     parties: their names, if any. is_wide: whether a client has needed a widened secure sum.
     """
@@ -254,9 +254,9 @@ class Round:
             return None
 
     def _is_weighted(self, topic: Topic) -> bool:
-        """Returns whether weights can make a topic's vectors overflow a secure sum.
+        """Returns whether a topic's vectors are weighted by sample counts that may overflow a secure sum.
 
-        Metrics and labels have 64 bits anyway.
+        That holds only for updates without privacy. Metrics and labels are always summed in 64 bits.
         """
         return topic == Topic.UPDATE and not self._method.privacy
 
@@ -277,7 +277,8 @@ class Round:
     def _ask(self, topic: Topic, kind: Kind, clients: dict[int, np.ndarray], common: np.ndarray) -> Iterator[Reply]:
         """Sends a request, and yields the replies of the clients that answer before the deadline.
 
-        Plain ones come in the order of the clients' numbers, since a sum of floats depends on it.
+        Replies to Kind.PLAIN are yielded in the order of the clients' numbers, since a sum of floats depends on the
+        order.
         """
         config = self._config if kind in (Kind.PLAIN, Kind.MASKED) else b""
         replies = self._replies(Request(kind, self.report.round, clients, common, topic, self._schema.form, config))

@@ -62,7 +62,11 @@ class Schema:
 
     @property
     def encoded(self) -> int:
-        """The number of leading elements that go through a codec. Statistics would make it round weights to zero."""
+        """The number of leading elements that a codec encodes.
+
+        The running statistics at the array's end are excluded, since their large values would make weights round to
+        zero.
+        """
         return self.count - self.model.statistics
 
     @property
@@ -129,14 +133,17 @@ class Schema:
         return (self.count, metrics, self.method.count_labels)[topic]
 
     def secure(self, topic: Topic) -> Secure | None:
-        """Returns the settings of a topic's secure sum, or None if it is sent plain. Label counts never are."""
+        """Returns the settings of a topic's secure sum, or None if its vectors are sent unmasked.
+
+        Label counts always use a secure sum.
+        """
         secure = self.method.secure
         if topic == Topic.UPDATE or (topic == Topic.METRICS and not secure):
             return secure
         return replace(secure or Secure(), bits=64, range=SECURE_RANGE)
 
     def allows(self, kind: Kind, topic: Topic) -> bool:
-        """Returns whether this method has such requests. A party answers no others, whatever its server wants."""
+        """Returns whether the Method uses requests of this kind and topic. A party refuses all other requests."""
         return kind == Kind.STOP or (self.length(topic) > 0 and (kind == Kind.PLAIN) != bool(self.secure(topic)))
 
     def for_clients(self, parameters: np.ndarray, round: int) -> np.ndarray:

@@ -185,7 +185,7 @@ class SharedModel:
         return self.base.added_to(parameters) if self.base and self.has_frozen else self.layout.exchanged(parameters)
 
     def lifted(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns the state after the migrations that need the model."""
+        """Returns a state dict after the format migrations that need the model, which only Keras states have."""
         if not self._is_keras:
             return state
         return lift_keras_federation(state, self._clients.model, self._clients._weights, self._clients.parameters())
@@ -206,7 +206,7 @@ class SharedModel:
         return True
 
     def average_frozen(self, why: str) -> None:
-        """Adds the frozen weights to every round's exchange and lets them take updates, before a run."""
+        """Adds the frozen weights to every round's exchange, and accepts updates of them. Call it before a run."""
         self.include_frozen(why)
         if self.layout:
             self.layout.learn_all()
@@ -249,7 +249,7 @@ class SharedModel:
             self._facts = self.layout.facts()
 
     def check_frozen(self) -> None:
-        """Raises InvalidArgument if the program has unfrozen a weight of which the server takes no updates."""
+        """Raises InvalidArgument if the program has unfrozen a weight for which the server accepts no updates."""
         if not (self.layout and self.base):
             return
         if names := self.layout.unfrozen().intersection(self.layout.frozen) - self.layout.learning:
@@ -264,13 +264,16 @@ class SharedModel:
         return self._facts | ({WITH_FROZEN: "yes"} if self.has_frozen else {})
 
     def updated(self) -> str:
-        """Returns a hexadecimal bit mask of the tensors that take updates, or 0 if frozen ones are not exchanged."""
+        """Returns a hexadecimal bit mask of the tensors for which the server accepts updates.
+
+        It is "0" if the model has frozen weights that are not exchanged.
+        """
         if not self.layout or self.layout.count < max(self.layout.lengths):
             return "0"
         return f"{sum(1 << i for i, name in enumerate(self.layout.names) if name in self.layout.learning):x}"
 
     def follow(self, updated: str) -> None:
-        """Adopts, at a party, the mask that the server's updated() has returned."""
+        """Sets, at a party, which tensors may be updated, from the mask that the server's updated() has returned."""
         if self.layout and self.has_frozen:
             mask = int(updated, 16)
             self.layout.learning = {name for i, name in enumerate(self.layout.names) if mask >> i & 1}
@@ -280,13 +283,19 @@ class SharedModel:
         return self.is_shared and self.agrees_with(peer_facts, "", self.outline)
 
     def agrees_with(self, peer_facts: Mapping[str, Any], kind: str, facts: Mapping[str, str] | None = None) -> bool:
-        """Returns whether a peer has the same value for each fact whose name begins with `kind`."""
+        """Returns whether a peer has the same value for each entry of `facts` whose name begins with `kind`.
+
+        facts: digests and settings by name; by default those of this process's model.
+        """
         return all(
             peer_facts.get(name) == fact for name, fact in (facts or self._facts).items() if name.startswith(kind)
         )
 
     def can_supply(self, peer_facts: Mapping[str, Any]) -> bool:
-        """Returns whether a process with these facts would have this model after receiving the frozen weights."""
+        """Returns whether sending a peer the frozen weights would make its model equal to this one.
+
+        peer_facts: the digests and settings that describe the peer's model.
+        """
         return bool(self.kept) and self.has_outline_of(peer_facts) and self.agrees_with(peer_facts, "exchanged")
 
     def compare(self, comm: Communicator, server: int) -> None:
@@ -338,7 +347,7 @@ class SharedModel:
 def _default_role(clients: TorchClients) -> str:
     """Returns the default of Federation(frozen=) for these clients.
 
-    Clients with an optimizer or the model's own loss tend to fine-tune a base that is too large to copy.
+    Clients with an optimizer or the model's own loss tend to fine-tune a base model that is too large to copy.
     """
     needs_loss = type(clients).train is TorchClients.train
     return "local" if callable(clients.optimizer) or (clients.loss is None and needs_loss) else "shared"

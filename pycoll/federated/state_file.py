@@ -64,9 +64,9 @@ def _state_in(entries: Any, operation: str, path: Path, rank: int | None) -> dic
 
 
 def lock_state(path: Path, operation: str) -> IO[bytes]:
-    """Locks a state file for as long as the result is open, and removes the drafts that a killed process has left.
+    """Locks a state file until the returned file is closed, and removes the temporary files of a killed process.
 
-    Raises InvalidArgument if another process has it, or its folder cannot be written.
+    Raises InvalidArgument if another process holds the lock, or the folder cannot be written.
     """
     with ExitStack() as failure:
         try:

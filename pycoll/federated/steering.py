@@ -14,7 +14,7 @@ from ..errors import InvalidArgument
 
 Config = Mapping[str, Any]
 MOST_BYTES = 1 << 16
-_PLAIN = (bool, int, float, str, type(None))
+_SCALAR_TYPES = (bool, int, float, str, type(None))
 
 
 class Steering:
@@ -48,7 +48,7 @@ class Steering:
         yield
         for name, old in before.items():
             new = _as_python_scalar(getattr(self._clients, name, old))
-            is_plain = isinstance(new, _PLAIN) and isinstance(old := _as_python_scalar(old), _PLAIN)
+            is_plain = isinstance(new, _SCALAR_TYPES) and isinstance(old := _as_python_scalar(old), _SCALAR_TYPES)
             if name.startswith("_") or new is old or (is_plain and repr(new) == repr(old)):
                 continue
             if is_plain and name in _settings_of(self._clients):
@@ -97,7 +97,7 @@ def _as_python_scalar(value: Any) -> Any:
 def _check_config(caller: str, clients: Any, values: Config) -> None:
     for name, value in values.items():
         is_finite = not isinstance(value, float) or math.isfinite(value)
-        if not (isinstance(name, str) and isinstance(value, _PLAIN) and is_finite):
+        if not (isinstance(name, str) and isinstance(value, _SCALAR_TYPES) and is_finite):
             raise InvalidArgument(
                 f"{caller} has {name!r:.80}: {value!r:.80}, wanted a string with a finite number, string, bool or None"
             )

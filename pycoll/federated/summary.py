@@ -49,8 +49,9 @@ class Summary:
 def split(vector: np.ndarray, samples: int) -> np.ndarray:
     """Encodes a vector for a secure sum, which has a small range and no NaN.
 
-    Each number times the samples is high * _BASE + low. This gives all low parts, all high ones, and flags for the
-    numbers that are not finite or too large even so. Ordinary numbers have only a low part, so its sum tells no more.
+    Each number times `samples` is written as high * _BASE + low. The result has all low parts, then all high parts,
+    then flags for the numbers that are not finite or are still too large. Ordinary numbers have only a low part, so the
+    three sums reveal no more than a plain sum would.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         fits = np.abs(sums := vector * samples) < _BASE**2
@@ -78,7 +79,7 @@ class Totals:
         self.samples += samples
 
     def results(self) -> tuple[dict[str, float], list[str]]:
-        """Returns the metrics over all samples, and the names of those that do not follow from the sums."""
+        """Returns the metrics over all samples, and the names of those that cannot be computed from the sums."""
         names, states = self.summary.names, self.summary.states
         if not self.samples:
             return {}, []

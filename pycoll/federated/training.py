@@ -31,14 +31,14 @@ class Training:
                 trained = np.asarray(
                     self._clients.train(client, client_copy := given.copy(), round), self._schema.dtype
                 )
-            if model.kept and self._is_short(given) and model.kept.changed():  # in a forward pass
+            if model.kept and self._lacks_frozen(given) and model.kept.changed():  # in a forward pass
                 given = model.kept.added_to(given)
-            if layout and layout.frozen and not self._is_short(given):
+            if layout and layout.frozen and not self._lacks_frozen(given):
                 changed = layout.changes(trained, given) if trained.shape == given.shape else []
                 if not (changed or layout.has_frozen):  # The result need not show what became of the model.
                     changed = layout.changes(layout.read(layout.with_frozen), given)
                 if changed:
-                    self._refuse_frozen(client, changed, given, client_copy)
+                    self._reject_frozen_changes(client, changed, given, client_copy)
             return shaped(client, "trained parameters", model.exchanged(trained), parameters.size, self._schema.dtype)
         finally:
             self._restore_frozen(given, parameters)
@@ -52,7 +52,7 @@ class Training:
                 yield given.copy()
         finally:
             self._restore_frozen(given, parameters)
-            if self._is_short(given) and self._model.kept:
+            if self._lacks_frozen(given) and self._model.kept:
                 self._model.kept.restore(self._model.kept.changed())
 
     @contextmanager
@@ -63,7 +63,7 @@ class Training:
             with clients._keeping_other_weights() if isinstance(clients, KerasClients) else nullcontext():
                 yield
             return
-        restored = layout.names if self._is_short(given) and not self._model.kept else layout.with_frozen
+        restored = layout.names if self._lacks_frozen(given) and not self._model.kept else layout.with_frozen
         before = layout.checksums(restored)
         with layout.buffers.of_client(layout.model, len(clients) if client is None else client):
             yield
@@ -85,7 +85,7 @@ class Training:
         may_use = is_customized(self._clients) or model.layout.unfrozen()
         return model.base.added_to(parameters) if may_use else parameters
 
-    def _is_short(self, array: np.ndarray) -> bool:
+    def _lacks_frozen(self, array: np.ndarray) -> bool:
         return array.size < max(self._model.lengths(), default=0)
 
     def _restore_frozen(self, given: np.ndarray, parameters: np.ndarray) -> None:
@@ -93,8 +93,10 @@ class Training:
         if self._model.layout and given is not parameters:
             self._model.layout.write(given)
 
-    def _refuse_frozen(self, client: int, changed: list[str], given: np.ndarray, client_copy: np.ndarray) -> None:
-        """Raises InvalidArgument for these changes, or drops them with a warning."""
+    def _reject_frozen_changes(
+        self, client: int, changed: list[str], given: np.ndarray, client_copy: np.ndarray
+    ) -> None:
+        """Handles a client's changes to frozen weights: raises InvalidArgument, or discards them with a warning."""
         model = self._model
         assert model.layout is not None
         # A private client that left the round would reveal something about its data that no noise hides.
@@ -109,13 +111,14 @@ class Training:
     def _changed_whole_array(self, changed: list[str], given: np.ndarray, client_copy: np.ndarray) -> bool:
         """Returns whether the client changed the flat array as a whole, as with noise or scaling, and not the model.
 
-        Such a client does not mean to train the frozen weights. client_copy: of `given`; the model may view it.
+        Such a client does not mean to train the frozen weights. client_copy: the client's copy of `given`, whose memory
+        the model's tensors may share.
         """
         layout = self._model.layout
         assert layout is not None
         spans = layout.spans(layout.with_frozen)
         is_spared = any(given[spans[name]].any() for name in set(layout.frozen).difference(changed))
-        if is_spared or layout.unfrozen() or self._is_short(client_copy):
+        if is_spared or layout.unfrozen() or self._lacks_frozen(client_copy):
             return False
         return bool(layout.changes(client_copy, given)) or not layout.changes(layout.read(layout.with_frozen), given)
 

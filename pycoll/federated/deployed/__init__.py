@@ -1,4 +1,4 @@
-"""A federation between real parties: a server on one port, and clients that dial it.
+"""A federation between real parties: a server on one port, and clients that connect to it.
 
 See docs/systems/federated-deployment.md.
 

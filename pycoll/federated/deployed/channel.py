@@ -37,8 +37,9 @@ _HEARTBEAT_BURST, _HEARTBEAT_RATE_FACTOR = 20, 4
 class Header(NamedTuple):
     """The fixed-size header of a request or a reply.
 
-    number: in a request, the last round in which the party's update has counted, or -1; in a reply, its samples.
-    own, common: the bytes of the two arrays that follow. A reply has only the first.
+    number: in a request, the last round in which the party's update was aggregated, or -1; in a reply, the party's
+    number of samples. own, common: the sizes in bytes of the two arrays that follow: this party's own, and the one that
+    all parties get. A reply has only the first.
     """
 
     kind: int
@@ -107,7 +108,10 @@ class Channel:
         return None
 
     def fill(self, array: np.ndarray) -> np.ndarray:
-        """Fills `array` with the next bytes of an announced array: all that are left of it, or whole pieces."""
+        """Receives into `array` the next bytes of an array that a header has announced, and returns `array`.
+
+        Its size must be a multiple of PIECE, or else that of all remaining bytes.
+        """
         for begin in range(0, array.size, PIECE):
             piece = array[begin : begin + PIECE].data
             length = self.connection.next_length(self.silence)

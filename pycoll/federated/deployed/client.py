@@ -1,4 +1,4 @@
-"""A party of a deployed federation, which connects and reconnects to the server and answers what its method allows."""
+"""A party of a deployed federation, which connects to the server and answers the requests that its Method allows."""
 
 import json
 import math
@@ -71,9 +71,10 @@ class Client:
         self._common = np.empty(0, np.uint8)  # This buffer is reused for each request's parameters.
 
     def take_part(self, round: int) -> tuple[int, np.ndarray]:
-        """Answers requests until a run of the server ends after `round`. Returns its next round and the parameters.
+        """Answers requests until the server ends a run at a round later than `round`, reconnecting if necessary.
 
-        Raises Timeout, InvalidArgument, MismatchError, TransportError, and what training raises.
+        Returns the server's next round and the final parameters. Raises Timeout, InvalidArgument, MismatchError,
+        TransportError, and any exception from training.
         """
         while True:
             channel, ended = self._connect(), threading.Event()
@@ -192,7 +193,7 @@ class Client:
             reply = self._reply_to(request, counted)
 
     def _receive(self, channel: Channel) -> tuple[Request, int]:
-        """Returns the next request, and the last round in which this party's update has counted.
+        """Returns the next request, and the last round in which this party's update was aggregated.
 
         Nothing is allocated before the header has been validated.
         """

@@ -38,10 +38,10 @@ class Server:
     PYCOLL_IDENTITY. state: a file that is written after each round, and that a restarted server resumes from, which
     privacy requires; encrypt: its key. audit: the audit log; by default PYCOLL_AUDIT.
 
-    least: no round begins with fewer parties; by default as few as the method can do with. wait: seconds that a server
-    which starts waits for the other parties. silence: seconds without a sign of life after which either end hangs up.
-    timeout: seconds that it waits for `least` parties before it raises Timeout, and for answers if the method has no
-    deadline.
+    least: the minimum number of parties for a round; by default the fewest that the method needs. wait: seconds that a
+    starting server waits for the remaining parties once it has `least`. silence: seconds without a message or heartbeat
+    after which either end disconnects. timeout: seconds that the server waits for `least` parties before it raises
+    Timeout, and for answers if the method has no deadline.
     """
 
     port: int
@@ -82,10 +82,10 @@ class Party:
     address: "host:port" of the server, whose certificate must have the name "server", or the only one under `join` in
     the party's policy. identity: a folder of `pycoll keys`, with the role client; by default PYCOLL_IDENTITY. state: a
     file that keeps its privacy ledger and a codec's residual across restarts, which privacy requires; encrypt: its key.
-    timeout: seconds that it dials in vain before it raises Timeout.
+    timeout: seconds that the party keeps trying to connect before it raises Timeout.
 
-    budget: it refuses a round that would take its own epsilon at `delta` beyond this; needs `state`. least_noise: it
-    refuses a method whose privacy has less noise. See docs/systems/federated.md.
+    budget: the party refuses a round that would raise its own epsilon at `delta` above this value; needs `state`.
+    least_noise: the party refuses a method whose privacy has less noise than this. See docs/systems/federated.md.
     """
 
     address: str
@@ -160,8 +160,8 @@ def guard_of(deployment: Server | Party) -> Guard:
 
 
 def key_of(guard: Guard) -> Key:
-    """Returns the key for connections.
+    """Returns the Key that authenticates the connections between the server and its parties.
 
-    Its audience keeps another service of the same authority from posing as the server.
+    Its audience is "federation", so that another service certified by the same CA cannot pose as the server.
     """
     return Key("", "given", guard, "federation")

@@ -1,4 +1,4 @@
-"""STATE.frozen, which has a deployed server's frozen weights, so that they are not written again in every round."""
+"""The file STATE.frozen, which stores a deployed server's frozen weights so that each round need not write them."""
 
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,8 @@ from ..state_file import read_state, write_state
 class FrozenFile:
     """Writes and reads the file with a deployed server's frozen weights.
 
-    The file is a state with only parameters. Its entry "of" equals the entry "model" of the states that it completes.
+    The file is a state dict with only parameters. Its entry "of" identifies the state dicts that it belongs to: it
+    equals their entry "model".
     """
 
     def __init__(self, state: Path, keys: Keys, model: SharedModel, operation: str) -> None:
@@ -33,7 +34,7 @@ class FrozenFile:
         self._written = base.read()
 
     def complete(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns the state with the file's frozen weights added, if the federation's differ.
+        """Returns `state` with the file's frozen weights added, if they differ from the federation's current ones.
 
         Raises InvalidArgument.
         """

@@ -37,7 +37,7 @@ _MAX_WARNING_INTERVAL = 300.0  # most seconds between two warnings about straggl
 class Gateway:
     """A Link to the parties, which listens inside a `with`. Raises InvalidArgument and TransportError.
 
-    counted: by client, the last round in which its update has counted. expected: the clients to wait for at first.
+    counted: by client, the last round in which its update was aggregated. expected: the clients to wait for at first.
     """
 
     def __init__(
@@ -51,11 +51,11 @@ class Gateway:
         self._sessions: dict[int, Session] = {}
         self._rate_limit_until = dict.fromkeys(range(len(counted)), 0.0)  # when each party's leaky bucket is empty
         self._absence_reasons: dict[int, str] = {}  # why each party has gone
-        self._finished: set[int] = set()  # the parties that have the final parameters, and may dial for the next run
+        self._finished: set[int] = set()  # parties that have the final parameters, and may connect for the next run
         self._audited: set[int] = set()  # the parties whose arrival in this round is in the audit log
         self._request: Request | None = None  # the request whose replies the server waits for
         self._replies: deque[Reply] = deque()
-        self._posted_at, self._has_missed, self._is_open = 0.0, False, False
+        self._posted_at, self._was_party_missing, self._is_open = 0.0, False, False
         self._warn_at = 0.0  # when the log next names those who have not answered
         self._sent = self._received = 0  # bytes of sessions that have ended
         self.has_summaries = True
@@ -102,7 +102,7 @@ class Gateway:
     def await_parties(self) -> None:
         """Waits until enough parties are idle for a round. Raises Timeout."""
         with self._changed:
-            self._has_missed = False
+            self._was_party_missing = False
             while True:
                 if not self._await(lambda: len(self._idle_clients()) >= self._least, self.settings.timeout):
                     raise Timeout(
@@ -117,9 +117,12 @@ class Gateway:
             self._audited.clear()
 
     def await_missing(self) -> list[int]:
-        """Waits for parties again if one has been missing since await_parties(), and returns the idle ones; else []."""
+        """Waits for enough parties to retry a round, and returns the idle clients.
+
+        Returns [] at once if no party has been missing since the last await_parties().
+        """
         with self._changed:
-            if not self._has_missed:
+            if not self._was_party_missing:
                 return []
             log.warning("federation: retrying a round that was discarded because clients are missing")
             self.await_parties()
@@ -136,7 +139,7 @@ class Gateway:
                 if session and not session.request:
                     session.assign(request)
                 else:
-                    self._has_missed = True
+                    self._was_party_missing = True
                     self._replies.append(request.reply(client, why=self._why_unavailable(client)))
         return set(request.clients)
 
@@ -147,7 +150,7 @@ class Gateway:
                 lambda: self._replies, wait_limit(min(until, self._warn_at) - time.monotonic())
             ):
                 if until <= self._warn_at:
-                    self._request, self._has_missed = None, True
+                    self._request, self._was_party_missing = None, True
                     return None
                 self._warn_of_stragglers(until)
             return self._replies.popleft()
@@ -239,7 +242,7 @@ class Gateway:
                 self._finished.add(client)
             self._sent, self._received = self._sent + session.channel.sent, self._received + session.channel.received
             if request and request.kind != Kind.STOP and request is self._request:
-                self._has_missed |= not is_refused
+                self._was_party_missing |= not is_refused
                 self._replies.append(
                     request.reply(client, REFUSED if is_refused else DROPPED, self._absence_reasons[client])
                 )

@@ -1,7 +1,7 @@
 """A deployed server's durable record of each round, so that it counts once however often the server is killed.
 
-A round counts once the state file has it. Its report is in that file, and a second file says which round `on_round`
-has seen last; so a server that dies between the two makes up for the call when it is started again.
+A round is committed when it is written to the state file, together with its report. A second file records the last
+round for which `on_round` was called. A server that dies between the two writes calls `on_round` after its restart.
 """
 
 import weakref
@@ -78,9 +78,10 @@ class Journal:
         return read_state(self._path, self._keys, None, "Server")
 
     def resume(self, load: Callable[[dict[str, Any]], object], run: int, goal: int) -> int:
-        """Gives the state in the file to `load`, the first time and if there is one. Raises InvalidArgument.
+        """Calls `load` with the saved state, if there is one and it is not loaded yet. Raises InvalidArgument.
 
-        run: counts the program's calls of run(). Returns its goal, which is earlier if it was stopped before a restart.
+        run: the number of this call of run() in the program. goal: the round at which that run is to end. Returns
+        `goal`, or the earlier round at which the run was stopped before a restart.
         """
         if not (self._marker and (state := self.pending())):
             return self._stops.get((run, goal), goal)
@@ -126,7 +127,7 @@ class Journal:
         (log.warning if len(summary) > 1 else log.info)("federation: round %d: %s", report.round, "; ".join(summary))
 
     def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
-        """Calls `on_round` with the last round's report, unless that was done already. Returns it in a list, or []."""
+        """Calls `on_round` with the last round's report and returns [report], or [] if it was called already."""
         if not (report := self._unannounced):
             return []
         self._unannounced = None

@@ -1,7 +1,7 @@
 """What a party keeps across restarts: its privacy ledger and its error feedback.
 
-It learns only from the next request whether its last update has counted, so it keeps the residual from before that
-update and the one from after it.
+A party learns only from the next request whether the server has aggregated its last update, so it keeps the residual
+from before that update and the one from after it.
 """
 
 import weakref
@@ -67,7 +67,7 @@ class PartyState:
     def after(self, counted: int) -> np.ndarray:
         """Returns a copy of the residual after round `counted`, which may be -1.
 
-        It drops all other residuals, whose updates have not counted.
+        It drops all other residuals, whose updates the server has not aggregated.
         """
         if counted not in self._by_round or self._by_round[counted].size > self._schema.count:
             if counted >= 0:

@@ -15,9 +15,9 @@ _SINGULAR_VECTORS = ("weight_u", "weight_v", "_u", "_v")  # of both forms of spe
 class Buffers:
     """Gives each buffer a role, and keeps the clients that share one model from seeing each other's buffers.
 
-    "average" is part of the update. "local" stays with its client. "constant" must be equal everywhere, and stay so.
-    "reset" is the batch counter of averaged statistics, which starts from the same value in each round. "cache" is
-    not persistent, and may be rebuilt in another shape or type.
+    A buffer with the role "average" is part of the update. "local" stays with its client. "constant" must be equal
+    everywhere, and stay so. "reset" is the batch counter of averaged statistics, which starts from the same value in
+    each round. "cache" is not persistent, and may be rebuilt in another shape or type.
 
     role_patterns: roles by name pattern. statistics: the default role of running statistics. Raises InvalidArgument.
     """

@@ -14,10 +14,11 @@ from .samples import Batch, Samples
 class Calls:
     """Calls the model and the loss for the batches of one client.
 
-    With (inputs, targets) and a loss function, both first get what `augment` or the data's rows give, as it is. Only
-    if that raises is a tuple or dict unpacked, or are the inputs taken for missing targets. This order tells the two
-    kinds of program apart, because code for a tensor fails on a tuple, whereas code for a tuple may index a tensor.
-    Likewise, a function that fails on the columns of dict(x=, y=) gets the dict.
+    With data of the form (inputs, targets) and a loss function, the model and the loss are first called with the batch
+    unchanged, as `augment` or the data gives it. Only if that raises is a tuple or dict unpacked into arguments, or are
+    the inputs used in place of missing targets. The order matters: code that expects a tensor fails on a tuple, whereas
+    code that expects a tuple may silently index a tensor. Likewise, a function that fails on the columns of dict(x=,
+    y=) gets the dict.
     """
 
     def __init__(self, model: torch.nn.Module, samples: Samples, *, has_loss: bool) -> None:
@@ -41,7 +42,7 @@ class Calls:
         return self._with_dict_fallback(self._model, call, partial(_forward, self._model), (inputs, targets))
 
     def score(self, function: Callable[[Any, Any], Any], outputs: Any, inputs: Any, targets: Any) -> Any:
-        """Applies a loss or a metric. A batch without targets is its own target."""
+        """Applies a loss or a metric to the outputs. For a batch without targets, the inputs serve as the targets."""
         applied = partial(_score, function, outputs)
         if targets is not None:
             return self._with_dict_fallback(function, partial(applied, targets), applied, (inputs, targets))

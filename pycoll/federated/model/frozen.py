@@ -9,7 +9,8 @@ from .layout import Layout, real
 class FrozenWeights:
     """A model's frozen weights: the federation's own copy, or without `is_copied` the model's current values.
 
-    A long array has them among the trained weights, in the model's order. A short one has only the trained weights.
+    A flat array is called long if it has both the frozen and the trained weights, in the model's order, and short if it
+    has only the trained weights.
     """
 
     def __init__(self, layout: Layout, *, is_copied: bool) -> None:

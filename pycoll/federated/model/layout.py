@@ -17,8 +17,8 @@ _MAX_FACTS = 16  # for each list of tensors, because a handshake has at most 16 
 class Layout:
     """Maps a model to a flat array: the trainable parameters and then the averaged buffers, each in row-major order.
 
-    Programs see `with_frozen`, which also has the frozen parameters of the trained type, as parameters_to_vector does.
-    After include_frozen(), those are exchanged too. Raises InvalidArgument.
+    The user's program sees a longer array of the tensors named in `with_frozen`. Like parameters_to_vector, it also has
+    the frozen parameters of the trained dtype. After include_frozen(), these are exchanged too. Raises InvalidArgument.
     """
 
     def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
@@ -56,7 +56,7 @@ class Layout:
     def read(self, names: list[str] | None = None) -> np.ndarray:
         """Returns the model's values as a flat array.
 
-        An element that still is the rounding of its master copy gives the master's value.
+        For a 16-bit element that still equals its rounded master copy, the array has the master's unrounded value.
         """
         names = names or self.names
         pieces = {name: real(tensor) for name, tensor in self.tensors(names).items()}
@@ -105,7 +105,7 @@ class Layout:
         return {name for name, each in self.model.named_parameters() if each.requires_grad}.difference(self._trained)
 
     def freeze_again(self) -> None:
-        """Freezes the parameters of the array that take no updates."""
+        """Sets requires_grad=False again on the frozen parameters for which the server accepts no updates."""
         for tensor in self.tensors([name for name in self.frozen if name not in self.learning]).values():
             tensor.requires_grad_(False)
 
@@ -131,7 +131,7 @@ class Layout:
         return {name: update[spans[name]].copy() for name in self._averaged}
 
     def correct(self, stepped: np.ndarray, before: np.ndarray, buffer_updates: dict[str, np.ndarray]) -> None:
-        """Amends the server optimizer's step: buffers take the plain update, and frozen weights none."""
+        """Corrects the server optimizer's result in place: buffers get the plain update, and frozen weights none."""
         spans = self.spans(self.names)
         for name in self._averaged:
             span = spans[name]
@@ -163,7 +163,7 @@ class Layout:
         self.names, self.count, self.has_frozen = self.with_frozen, max(self.lengths), True
 
     def learn(self, unfrozen: set[str]) -> None:
-        """Lets these parameters take updates from now on, besides those that did from the start."""
+        """Makes the server accept updates of the parameters `unfrozen`, besides the initially trainable ones."""
         self.learning = {*self.at_start, *(self.frozen if self.learns_all else unfrozen)}
 
     def learn_all(self) -> None:
@@ -171,9 +171,9 @@ class Layout:
         self.learn(set())
 
     def changes(self, array: np.ndarray, before: np.ndarray) -> list[str]:
-        """Returns the frozen tensors that take no updates but differ between two arrays by more than rounding.
+        """Returns the names of the frozen tensors that differ between two arrays by more than rounding.
 
-        Both arrays include the frozen weights.
+        Both arrays include the frozen weights. Tensors for which the server accepts updates are skipped.
         """
         spans, rounding, names = self.spans(self.with_frozen), 4 * torch.finfo(self._dtype).eps, []
         for name in self.frozen:
@@ -208,7 +208,7 @@ class Layout:
         return {_unwrapped(name): self._sizes[name] for name in names}
 
     def fits(self, sizes: dict[str, int]) -> bool:
-        """Returns whether each parameter among these tensors can be exchanged."""
+        """Returns whether each tensor in `sizes` is a buffer of the model, or is in its flat array with that size."""
         own, buffers = self.sizes(self.with_frozen), set(map(_unwrapped, self.buffers.roles))
         return all(own[name] == size if name in own else name in buffers for name, size in sizes.items())
 
@@ -238,7 +238,10 @@ class Layout:
         return self._facts_of(self.names)
 
     def outline(self) -> str:
-        """Returns a digest of the facts that would remain if the frozen weights were exchanged."""
+        """Returns a digest of the model that does not depend on the frozen weights in its flat array.
+
+        It hashes what facts() would return if those weights were exchanged.
+        """
         return _digest(repr(self._facts_of(self.with_frozen)).encode())
 
     def forget_digests(self) -> None:

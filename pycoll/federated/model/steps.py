@@ -10,7 +10,10 @@ _LOSS_SCALE = 1024.0  # at the start of each round; an overflow halves it
 
 
 class Weights:
-    """The trainable parameters. Steps go to `masters`, because 16 bits would round small ones away."""
+    """The trainable parameters and their master copies.
+
+    The optimizer updates `masters`, because a 16-bit parameter would lose small steps to rounding.
+    """
 
     def __init__(self, layout: Layout) -> None:
         pairs = layout.trainable()
@@ -59,7 +62,7 @@ class Weights:
 
 
 class SGD:
-    """Equals torch.optim.SGD, which takes longer to construct than a client with few samples takes to train."""
+    """A minimal torch.optim.SGD. Constructing torch's own takes longer than training a client with few samples."""
 
     def __init__(self, masters: list[torch.Tensor], lr: float, momentum: float) -> None:
         self._masters, self._lr, self._momentum = masters, lr, momentum

@@ -1,4 +1,4 @@
-"""Secure aggregation: the server learns the sum of the clients' vectors, and of each vector nothing.
+"""Secure aggregation: the server learns the sum of the clients' vectors, but nothing about any single one.
 
 Bonawitz et al. 2017, "Practical secure aggregation for privacy-preserving machine learning", figure 4, against an
 honest-but-curious server. `Participant` is a client's side of a round, `Collector` the server's; neither communicates.

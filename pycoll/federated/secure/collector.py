@@ -37,8 +37,8 @@ class Collector:
     def total(self, members: list[int], shares: Mapping[int, Mapping[int, bytes]]) -> np.ndarray:
         """Returns the sum of the vectors that were added, without any mask.
 
-        members: those whose shares the others got, so that masks were made for them. shares: by holder, what each
-        survivor revealed. Raises TooFewShares.
+        members: the clients whose shares were distributed, and for which the others therefore added pairwise masks.
+        shares: the shares that each survivor has revealed, by that survivor. Raises TooFewShares.
         """
         self.require(len(self.survivors))
         assert self._sum is not None

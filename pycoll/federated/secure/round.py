@@ -98,11 +98,11 @@ def secure_sum(
     *,
     wide: bool = False,
 ) -> tuple[np.ndarray, int, list[int]]:
-    """Runs a secure sum, and returns the sum of vector * weight as float64[count], of the weights, and the survivors.
+    """Runs a secure sum, and returns the sum of vector * weight (float64[count]), the total weight and the survivors.
 
     Raises TooFewShares.
     parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`. wide:
-    whether to use FixedPoint.widened(); without it, a client that needs that causes TooNarrow.
+    whether to use FixedPoint.widened(); without it, TooNarrow is raised if a client's vector needs the wider format.
     """
 
     def checked[T](replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
