@@ -52,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     # Importing the other commands would take a fifth of this command's start-up time.
     for name in words[:1] if words and words[0] in COMMANDS else COMMANDS:
         importlib.import_module(f".{name}", __name__).add_parser(commands)
-    own_count = _count_own_words(parser, words) if words and words[0] in _COMMANDS_WITH_PROGRAM else len(words)
+    own_count = _count_own_arguments(parser, words) if words and words[0] in _COMMANDS_WITH_PROGRAM else len(words)
     # Commands that start themselves as ranks need their command line.
     args = parser.parse_args(words[:own_count], argparse.Namespace(words=words))
     if words[own_count:]:
@@ -82,10 +82,11 @@ def _is_rank() -> bool:
     return False
 
 
-def _count_own_words(parser: argparse.ArgumentParser, words: list[str]) -> int:
-    """Returns how many words belong to the command, up to and including the name of the user's program.
+def _count_own_arguments(parser: argparse.ArgumentParser, words: list[str]) -> int:
+    """Returns how many command-line arguments belong to `pycoll`, up to and including the name of the user's program.
 
-    They are the shortest prefix that parses. The rest is kept from argparse, which would look for abbreviations in it.
+    That is the shortest prefix that parses. argparse must not see the program's own arguments, since it would match
+    them against abbreviations of pycoll's options.
     """
     for count in range(2, len(words)):
         try:

@@ -34,7 +34,7 @@ def host_name(host: Host, ssh: Sequence[str]) -> str:
 def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
     """Returns an address at which all other hosts reach the first host, even if they cannot resolve its name."""
     first = host_name(hosts[0], ssh)
-    if not is_loopback((address := _resolved(first)).lower()):  # Debian gives a machine's own name 127.0.1.1.
+    if not is_loopback((address := _resolve(first)).lower()):  # Debian gives a machine's own name 127.0.1.1.
         return address if first == hosts[0].address else first
     for other in hosts[1:]:
         if not is_loopback((name := host_name(other, ssh)).lower()) and not is_loopback(own := own_address(name)):
@@ -42,7 +42,7 @@ def first_address(hosts: Sequence[Host], ssh: Sequence[str]) -> str:
     return first
 
 
-def _resolved(name: str) -> str:
+def _resolve(name: str) -> str:
     """Returns the name's first address, preferring IPv4, or the name itself if it does not resolve."""
     with suppress(OSError, UnicodeError):
         found = min(socket.getaddrinfo(name, 0), key=lambda each: each[0] != socket.AF_INET)

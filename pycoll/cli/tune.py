@@ -211,7 +211,7 @@ def sizes(args: argparse.Namespace, ranks: int) -> list[int]:
 def fastest(times: dict[str | None, float], before: str | None) -> str | None:
     """Returns the algorithm to store for one size, or None unless one is clearly faster than the default.
 
-    `before`, the choice for the next smaller size, wins a tie among those that are.
+    `before`, the choice for the next smaller size, wins a tie among the clearly faster algorithms.
     """
     faster = {name: seconds for name, seconds in times.items() if seconds < times[None] * TIE}
     best = min(faster, key=faster.__getitem__, default=None)

@@ -45,8 +45,8 @@ UNPREDICTED = ("direct",)  # Long arrays need shared memory for it.
 class Link:
     """One rank's share of the network while all ranks use it. A message of b bytes takes latency + b / bandwidth.
 
-    bandwidth: to one neighbour, while receiving from another. spread: the bandwidth when all ranks send to all others
-    at once. It is never higher, since streams that meet at a receiver wait for each other.
+    bandwidth: bytes per second to one neighbour, while receiving from another. spread: the bandwidth when all ranks
+    send to all others at once. It never exceeds `bandwidth`, since streams to the same receiver contend.
     """
 
     latency: float
@@ -61,8 +61,8 @@ class Group:
     In a job on a single node, each rank counts as a node. inside: seconds per byte of the array for the copies of the
     reduce-scatter and allgather within a node. memory: seconds per byte of a dense allreduce if all ranks share memory,
     and so use no link; otherwise 0. per_host: if not 0, the nodes are sites, whose hosts have this many ranks and share
-    a link. sites: the number of nodes in each site, if the first site is a single node. Its rank 0, as the slowest,
-    then stands for all ranks.
+    a link. sites: the number of nodes in each site, if the first site is a single node. The prediction is then that of
+    rank 0, which is on that node and is the slowest.
     """
 
     link: Link
@@ -131,7 +131,8 @@ class Bucket:
 class Cost:
     """The predicted seconds of a collective, and the bytes that a rank sends.
 
-    seconds: the sum of `wire` and `kernels`, less their overlap. algorithm: that of the part that sends most.
+    seconds: the sum of `wire` and `kernels`, less their overlap. algorithm: its name; in a sum of costs, the algorithm
+    of the cost with more bytes.
     """
 
     wire: float = 0.0
@@ -164,7 +165,10 @@ class Call(NamedTuple):
 
 
 def _link_speed(group: Group) -> LinkSpeed:
-    """Returns the link speed by which a job on this link would choose algorithms. A node's ranks share the rate."""
+    """Returns the LinkSpeed from which a real job on the group's link would choose its algorithms.
+
+    Its bandwidth is that of a whole node, whose ranks share it.
+    """
     return LinkSpeed.rounded(group.link.bandwidth * group.per_node, 2 * group.link.latency)
 
 
@@ -305,7 +309,10 @@ def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float
 
 
 def in_small_buckets(buckets: Sequence[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
-    """Returns the seconds of each of the smaller buckets into which a codec splits these."""
+    """Returns the seconds per bucket after splitting `buckets` into the smaller ones that are used with a codec.
+
+    seconds: the time of each original bucket. latency: the part of that time which each smaller bucket pays in full.
+    """
     size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_link_speed(group)))
     small = []
     for bucket, taken in zip(buckets, seconds, strict=True):

@@ -13,8 +13,8 @@ class Result(NamedTuple):
     """The result of one method in a training benchmark.
 
     method, settings: a pycoll class and its arguments. ratio: how many times fewer bytes it sent than dense float32.
-    price: the per cent by which it ended worse than dense training. None means not measured. caveat: what other tasks
-    have shown.
+    price: the loss of quality, in per cent of the final metric of dense training. None means not measured. caveat: a
+    warning about the method's results on other tasks.
     """
 
     method: str
@@ -33,7 +33,8 @@ class Result(NamedTuple):
 class Benchmark(NamedTuple):
     """A training benchmark and its results.
 
-    measure: the metric that prices refer to. sign: 1 if a higher value is worse, else -1. page: its page in the manual.
+    measure: the quality metric that Result.price refers to. sign: 1 if a higher value is worse, else -1. page: its page
+    in the manual.
     """
 
     optimizer: str
@@ -52,7 +53,7 @@ class Benchmark(NamedTuple):
         return next((each for each in self.results if each.name == name), Result("", {}, None, None))
 
     def words_for(self, price: float | None) -> str:
-        """Formats a price as the change of the metric, such as "+6.8 %"."""
+        """Formats a loss of quality (Result.price) as the signed change of the metric, such as "+6.8 %"."""
         return "not measured" if price is None else f"{self.sign * price + 0.0:+.1f} %"
 
 

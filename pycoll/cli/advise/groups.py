@@ -49,7 +49,10 @@ def _expand_dots(counts: list[int], end: int) -> list[int]:
 
 
 def asked(args: argparse.Namespace, measured: Group, add: float) -> list[Group]:
-    """Returns a group for each number of ranks on the command line. `add` is the seconds to add one float32."""
+    """Returns a topology for each value of --ranks: the measured one, with the command line's overrides.
+
+    add: the seconds to add one float32.
+    """
     latency = measured.link.latency if args.latency is None else args.latency
     if args.ranks is None and args.bandwidth is None:
         return [replace(measured, link=replace(measured.link, latency=latency))]

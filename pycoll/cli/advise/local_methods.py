@@ -1,6 +1,6 @@
-"""Predicts a step of a local method: the cost of a round, divided among its steps.
+"""Predicts the time per step of a local method, which synchronizes once per round of several local steps.
 
-SparseLoCo's orthogonalization is omitted.
+The cost of a round is divided among its steps. SparseLoCo's orthogonalization is omitted.
 """
 
 from collections.abc import Mapping

@@ -32,9 +32,9 @@ class Row(NamedTuple):
     """The predicted communication of one step with one codec or method.
 
     seconds: the total, of which `wire` and `kernels` may overlap. bytes: sent per rank. ratio: how many times fewer
-    bytes than in float32. pays_below: the break-even in bytes per second, inf if it always pays and 0 if never.
-    exposed: the seconds that compute does not hide. price: the per cent by which training ended worse, or None if not
-    measured. algorithm: pycoll's choice for the largest bucket.
+    bytes than in float32. pays_below: the bandwidth in bytes per second below which it saves time; inf if it always
+    does, and 0 if never. exposed: the seconds that compute does not hide. price: the loss of quality against dense
+    training in per cent, or None if not measured. algorithm: pycoll's choice for the largest bucket.
     """
 
     name: str
@@ -53,8 +53,8 @@ class Row(NamedTuple):
 class Training(NamedTuple):
     """The inputs of a prediction that do not depend on the number of ranks.
 
-    add: seconds to add one float32. compute: seconds per step. allows_local: the user has named the methods, and so
-    accepts another optimizer.
+    add: seconds to add one float32. compute: seconds per step. allows_local: whether a local method may be recommended.
+    It replaces the optimizer, so the user must have named the methods.
     """
 
     buckets: Sequence[Bucket]
@@ -207,9 +207,10 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
 
 
 class Choice(NamedTuple):
-    """The recommended row, `best`, and those that it is compared with.
+    """The recommended row of the report, `best`, and the rows that it is compared with.
 
-    plain: dense float32. in_step: the best without local methods. paying: local methods that are clearly faster.
+    plain: dense float32. in_step: the best row that synchronizes in every step. paying: the local methods that are
+    clearly faster.
     """
 
     plain: Row

@@ -33,7 +33,7 @@ def group_of(comm: Any, seconds: float) -> Group:
     are_sites = 1 < len(set(site_of(comm))) < len(set(node_of(comm)))
     hosts = Counter(site for site, _ in set(zip(site_of(comm), node_of(comm), strict=True)))
     if are_sites and 1 in hosts.values():
-        return _with_lone_hosts(comm, tuple(sorted(hosts.values())), seconds)
+        return _measure_with_single_host_sites(comm, tuple(sorted(hosts.values())), seconds)
     places = site_of(comm) if are_sites else comm.hosts
     ranks_of = Counter(places)
     if len(ranks_of) in (1, comm.size):
@@ -49,10 +49,10 @@ def group_of(comm: Any, seconds: float) -> Group:
     return Group(_link_between(comm, node, rails, seconds), len(ranks_of), rails, inside=inside, per_host=per_host)
 
 
-def _with_lone_hosts(comm: Any, sites: tuple[int, ...], seconds: float) -> Group:
-    """Measures a job in which some host is a site by itself.
+def _measure_with_single_host_sites(comm: Any, sites: tuple[int, ...], seconds: float) -> Group:
+    """Measures the topology of a job in which some site consists of a single host.
 
-    All hosts then count, and not only as many from each site as the smallest site has.
+    The Group then includes all hosts, and not only as many from each site as the smallest site has.
     """
     rails = min(Counter(node_of(comm)).values())
     inside = _measure_node_copies(comm, comm.split(node_of(comm)[comm.rank], comm.rank), seconds) if rails > 1 else 0.0

@@ -50,7 +50,7 @@ def of_script(where: str) -> tuple[list[Bucket], str | None]:
     if not path or not script.is_file():
         raise CommandError(f"--from {where}: wanted script.py:function, with a script that exists")
     try:
-        with _imported(script.resolve()) as module:
+        with _import_script(script.resolve()) as module:
             make = getattr(module, function, None)
             model = make() if callable(make) else None
     except (Exception, SystemExit) as error:
@@ -70,7 +70,7 @@ def of_script(where: str) -> tuple[list[Bucket], str | None]:
 
 
 @contextmanager
-def _imported(script: Path) -> Iterator[ModuleType]:
+def _import_script(script: Path) -> Iterator[ModuleType]:
     """Imports the script with the search path of `python script.py`, but skips its `if __name__ == "__main__":`.
 
     A script inside a package is imported as a part of it, so that its relative imports work.

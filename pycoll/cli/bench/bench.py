@@ -60,11 +60,11 @@ def main(args: argparse.Namespace) -> int:
             )
         peer, why_none = find_peer(comm, args) if len(variants) == 1 else (None, "")
         for note in [*notes, *[f"no comparison with mpi4py: {why_none}"] * bool(why_none)] if is_first_rank else ():
-            _note(note)
+            _print_note(note)
         return measure(Bench(comm, options.BENCHMARKS[args.collective], variants[0], memory, peer), variants[1:])
     except InvalidArgument as error:
         if is_first_rank:
-            _note(str(error))
+            _print_note(str(error))
         return 2
 
 
@@ -76,7 +76,7 @@ def _checked_variants(args: argparse.Namespace, ranks: int, *, writes: bool) -> 
     return variants
 
 
-def _note(sentence: str) -> None:
+def _print_note(sentence: str) -> None:
     print(f"pycoll bench: {sentence}", file=sys.stderr)
 
 
@@ -113,5 +113,5 @@ def measure(bench: Bench, more: Sequence[argparse.Namespace] = ()) -> int:
         plot(args.plot, environment, results)
     wrong = any(result["wrong"] or (result["peer"] or {}).get("wrong") for result in results)
     if wrong and is_first_rank:
-        _note(f"wrong results: see the column {'Validation' if args.format == 'osu' else '#wrong'}")
+        _print_note(f"wrong results: see the column {'Validation' if args.format == 'osu' else '#wrong'}")
     return int(wrong)

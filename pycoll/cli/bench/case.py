@@ -56,7 +56,7 @@ class Case:
 
     @property
     def share(self) -> int:
-        """The elements per rank, where `count` is that of all ranks together."""
+        """The number of elements per rank, for collectives whose `count` is the total over all ranks."""
         return self.count // self.size
 
     @property
@@ -68,7 +68,10 @@ class Case:
         return (self.rank - 1) % self.size
 
     def mpi_buffer(self, array: Any, whole: Any) -> Any:
-        """Returns MPI's argument for `array`: IN_PLACE if it lies in `whole`, the call's other array or None."""
+        """Returns the buffer to pass to mpi4py for `array`: MPI.IN_PLACE in an in-place case, and otherwise the array.
+
+        whole: the call's other array, which contains `array` in an in-place case. If it is None, the result is `array`.
+        """
         from mpi4py import MPI
 
         return MPI.IN_PLACE if self.placement == IN_PLACE and whole is not None else array
@@ -86,11 +89,12 @@ class Collective:
     """The description of a collective that the harness needs in order to run and check it.
 
     counts: elements of this rank's input and of its separate output; None for no such array (0 is an empty one).
-    pycoll, mpi: given a case and the two arrays, return a function without arguments that runs it once, in place if
-        there is no output array.
+    pycoll, mpi: given a case and the two arrays, return a function without arguments that runs the collective once, in
+        place if there is no output array.
     pieces: what this rank's result must be.
-    busbw: the factor of algbw for so many ranks.
-    placements: those that it has, the usual one first. In place, the smaller of two arrays is a part of the larger.
+    busbw: given the number of ranks, returns the ratio of bus bandwidth to algorithm bandwidth.
+    placements: which of in-place and out-of-place it supports, the default first. In place, the smaller of two arrays
+        is a part of the larger.
     messages: how many messages a call transfers one after the other. Times are reported for one of them.
     """
 

@@ -1,7 +1,7 @@
-"""Measures a collective over ranks. collectives.py declares, this measures.
+"""Times and checks the collectives that collectives.py declares.
 
-With a peer, both run in the same processes, in turn: pycoll, mpi4py, pycoll, ..., so that both see the same load on
-the machine. timing.py says what a sample is.
+pycoll and the library that it is compared with run in the same processes, in turn: pycoll, mpi4py, pycoll, ..., so that
+both see the same load on the machine. timing.py says what a sample is.
 
 Columns, named as in nccl-tests:
     size     bytes of the larger of a rank's two arrays      time     us, median over rounds of each round's median
@@ -131,10 +131,10 @@ class Bench:
             # A codec's speed depends on the values, and repeated sums in place soon become infinite.
             original = send.copy() if isinstance(send, np.ndarray) else send.clone()
             timer.reset = partial(setitem, send, slice(None), original)
-        return Contestant(timer, send, self._verdict(case, timer.call, send, send if recv is None else recv))
+        return Contestant(timer, send, self._check_first_call(case, timer.call, send, send if recv is None else recv))
 
-    def _verdict(self, case: Case, call: Callable[[], Any], send: Any, result: Any) -> dict[str, Any]:
-        """Makes the first call, and checks it on all ranks."""
+    def _check_first_call(self, case: Case, call: Callable[[], Any], send: Any, result: Any) -> dict[str, Any]:
+        """Makes the first call, and returns the numbers of wrong and checked elements and the errors over all ranks."""
         relative = None
         if self.arguments.no_check or not self.collective.has_data:
             call()
@@ -147,7 +147,12 @@ class Bench:
         totals = np.array([wrong, checked], np.int64)
         self.comm.allreduce(totals)
         wrong, checked = totals.tolist()
-        return {"wrong": wrong, "checked": checked, "max_error": self._largest(error), "relative_error": relative}
+        return {
+            "wrong": wrong,
+            "checked": checked,
+            "max_error": self._max_over_ranks(error),
+            "relative_error": relative,
+        }
 
     def _wire_bytes(self, timer: Timer) -> int:
         calls = 3
@@ -155,7 +160,7 @@ class Bench:
         for _ in range(calls):
             timer.call_untimed()
         self._check_algorithm()
-        return int(self._largest((self.comm.stats()["wire_bytes"] - before) / calls))
+        return int(self._max_over_ranks((self.comm.stats()["wire_bytes"] - before) / calls))
 
     def _check_algorithm(self) -> None:
         """Raises InvalidArgument if --algo fell back to another algorithm, whose times would be mislabelled."""
@@ -164,7 +169,7 @@ class Bench:
             if calls and (ran := calls[-1]["algorithm"]) != named:
                 raise InvalidArgument(f"--algo {named} does not apply to these ranks and this size; {ran} would run")
 
-    def _largest(self, value: float) -> float:
+    def _max_over_ranks(self, value: float) -> float:
         worst = np.array([value], np.float64)
         self.comm.allreduce(worst, op="max")
         return float(worst[0])

@@ -39,7 +39,7 @@ class Collective(argparse.Action):
 
 
 class _ProgramName(str):
-    """A collective that was given under the name of its program."""
+    """The name of a collective that the user gave as an nccl-tests program, such as all_reduce_perf."""
 
 
 def collective(text: str) -> str:
@@ -101,7 +101,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
 
 
 def translate(args: argparse.Namespace) -> list[str]:
-    """Sets pycoll's own options, and returns a note for each option that cannot be followed."""
+    """Converts the nccl-tests options in `args` to pycoll's, and returns a note for each option that is ignored."""
     if not args.is_nccl_tests:
         args.ranks = args.short_n or args.ranks
         return []

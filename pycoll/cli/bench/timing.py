@@ -32,7 +32,7 @@ class Timer:
     reset: Callable[[], Any] | None = None
     batch: int = 1
     samples: int = 1
-    rounds: list[np.ndarray] = field(default_factory=list)  # us a call, slowest rank
+    rounds: list[np.ndarray] = field(default_factory=list)  # microseconds per call on the slowest rank
 
     def calibrate(self, arguments: argparse.Namespace) -> None:
         """Warms up, and chooses the same calls per batch and batches per round on all ranks."""

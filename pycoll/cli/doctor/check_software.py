@@ -21,10 +21,10 @@ from .check import Check, fail, ok, warn
 SIMD = {"avx512": {"avx512f", "avx512bw", "avx512vl", "avx512dq"}, "avx2": {"avx2", "f16c"}, "neon": {"asimd"}}
 DISTRIBUTION = "pycoll-collectives"
 # A bare `pip` may belong to another environment, and the environments that uv creates have none.
-_BY_UV = not importlib.util.find_spec("pip") and bool(
+_USES_UV = not importlib.util.find_spec("pip") and bool(
     shutil.which("uv") or "\nuv = " in machine.read_if_there(f"{sys.prefix}/pyvenv.cfg")
 )
-PIP = ("uv pip install --python {}" if _BY_UV else "{} -m pip install").format(shlex.quote(sys.executable))
+PIP = ("uv pip install --python {}" if _USES_UV else "{} -m pip install").format(shlex.quote(sys.executable))
 
 
 def reinstall(*options: str) -> str:

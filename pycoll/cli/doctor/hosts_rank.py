@@ -44,7 +44,8 @@ class End(NamedTuple):
 class Route(NamedTuple):
     """The measurements of the route from the first host to another.
 
-    latency: one-way seconds. there, back: bytes per second. offset: seconds by which the other's clock is ahead.
+    latency: one-way seconds. there, back: bytes per second to the other host, and from it. offset: seconds by which the
+    other's clock is ahead.
     """
 
     first: End

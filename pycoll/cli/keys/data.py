@@ -39,7 +39,7 @@ def rekey(args: argparse.Namespace) -> None:
     keys, failures = Keys("keys", [args.new, *args.old]), []
     if not keys.writer:
         raise CommandError("--new is plain, wanted a key file: decrypting would rewrite the data")
-    changes = {name: change for path in args.paths for name, change in _changes(path, keys).items()}
+    changes = {name: change for path in args.paths for name, change in _rekey_actions(path, keys).items()}
     for name, change in changes.items():
         try:
             print(f"{name}: {'now has' if change() else 'already has'} key {keys.writer.id.hex()}")
@@ -51,7 +51,7 @@ def rekey(args: argparse.Namespace) -> None:
         raise CommandError(f"{len(failures)} of {len(changes)} are unchanged: {'; '.join(failures)}")
 
 
-def _changes(path: Path, keys: Keys) -> dict[Path, Callable[[], bool]]:
+def _rekey_actions(path: Path, keys: Keys) -> dict[Path, Callable[[], bool]]:
     if not path.is_dir():
         return {path: partial(rekey_file, "keys", path, keys)}
     try:

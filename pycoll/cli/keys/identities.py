@@ -87,7 +87,7 @@ def sign(args: argparse.Namespace) -> None:
         results[REVOCATIONS] = ca_folder.lists
     for name, public in (results | {CERTIFICATE: (certificate,)}).items():
         write_public(path.parent / name, *public)
-    print(f"{path.parent} has {CERTIFICATE}, {' and '.join(results)}: {_described(certificate)}")
+    print(f"{path.parent} has {CERTIFICATE}, {' and '.join(results)}: {_describe(certificate)}")
 
 
 def issue(args: argparse.Namespace) -> None:
@@ -113,7 +113,7 @@ def show(args: argparse.Namespace) -> None:
     if flaw := credentials.flaw():
         raise CommandError(f"the certificate of {certificates.identity_of(credentials.certificate)} {flaw}")
     authority = certificates.fingerprint(credentials.authority.public_key())
-    print(f"{_described(credentials.certificate)}, issued by the CA {authority}")
+    print(f"{_describe(credentials.certificate)}, issued by the CA {authority}")
     if limit := credentials.flaw("ssl_client") or credentials.flaw("ssl_server"):
         print(f"a job's ranks cannot use it, because it {limit}")
 
@@ -130,8 +130,8 @@ def _check_key(ca_folder: AuthorityFolder, party: str, key: str, *, is_new: bool
 def _default_role(ca_folder: AuthorityFolder | None, authority: Authority, csr: Any, certificate_path: Path) -> str:
     """Returns the role for a request without --role: a renewal keeps its role, and a new party is a client.
 
-    A CA derived from a secret keeps no records, so the certificate beside the request counts, if this CA has signed it
-    for the same key.
+    A CA derived from a secret keeps no records, so the role is read from the certificate in the request's folder, if
+    this CA has signed that certificate for the same key.
     """
     party = certificates.attribute(csr, NameOID.COMMON_NAME)
     if ca_folder and (former := ca_folder.issued_to(party) or ca_folder.issued_to(party, revoked=True)):
@@ -164,7 +164,7 @@ def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
     raise CommandError("there is no CA to sign with; wanted --ca FOLDER, or PYCOLL_SECRET")
 
 
-def _described(certificate: Any) -> str:
+def _describe(certificate: Any) -> str:
     return f"{certificates.identity_of(certificate)} until {certificates.moment(certificate.not_valid_after_utc)}"
 
 

@@ -63,7 +63,7 @@ def _check(trace: dict[str, Any]) -> None:
         _check_fields(
             f'entry {number} of "ranks"',
             rank,
-            _RANK_FIELDS | (_OPTIONAL_RANK_FIELDS if _has(rank, *_OPTIONAL_RANK_FIELDS) else {}),
+            _RANK_FIELDS | (_OPTIONAL_RANK_FIELDS if _has_key(rank, *_OPTIONAL_RANK_FIELDS) else {}),
         )
     if not all(isinstance(rank, int) for rank in metadata["missing_ranks"]):
         raise ValueError('its "missing_ranks" are not all whole numbers')
@@ -72,7 +72,7 @@ def _check(trace: dict[str, Any]) -> None:
         raise ValueError(f"it has no {'events' if ranks else 'ranks'}")
     for number, event in enumerate(trace["traceEvents"]):
         where = f"event {number}"
-        _check_fields(where, event, {"ph": str, "cat": str} if _has(event, "cat") else {"ph": str})
+        _check_fields(where, event, {"ph": str, "cat": str} if _has_key(event, "cat") else {"ph": str})
         is_summarized = event.get("cat") in _ARGUMENTS
         _check_fields(
             where, event, _SLICE_FIELDS if is_summarized else _PHASES.get(event["ph"], {"name": str, "pid": int})
@@ -83,13 +83,13 @@ def _check(trace: dict[str, Any]) -> None:
                 raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which is impossible")
 
 
-def _has(value: Any, name: str) -> bool:
+def _has_key(value: Any, name: str) -> bool:
     return isinstance(value, dict) and name in value
 
 
 def _check_fields(where: str, value: Any, fields: _Fields) -> None:
     for name, kind in fields.items():
-        if not _has(value, name):
+        if not _has_key(value, name):
             raise ValueError(f'{where} has no "{name}"')
         field = value[name]
         if not isinstance(field, kind) or (isinstance(field, _NUMBER) and not abs(field) < 1 << 64):

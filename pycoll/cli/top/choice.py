@@ -63,13 +63,13 @@ def _job_at(address: str, command: str) -> RunningJob:
     try:
         if not secured_by():
             with suppress(NeedsCertificate):  # A secure job's address looks like any other.
-                return _ask_member(places, Key(trimmed(secret), "given"))
-        return _ask_member(places, _certified(command, secret))
+                return _query_job(places, Key(trimmed(secret), "given"))
+        return _query_job(places, _certified(command, secret))
     except (OSError, ValueError) as error:
         raise CommandError(f"--at {place}: {error}") from None
 
 
-def _ask_member(places: Sequence[str], key: Key) -> RunningJob:
+def _query_job(places: Sequence[str], key: Key) -> RunningJob:
     with closing(dial(places, key, _REPLY_TIMEOUT, once=True)) as member:
         member.request("job", b"", _REPLY_TIMEOUT)
         return RunningJob(json.loads(member.receive(_REPLY_TIMEOUT)), key)

@@ -45,7 +45,7 @@ class RunningJob:
         return Client(by_port=self._by_port)
 
     @cached_property
-    def _local(self) -> set[str]:
+    def _local_monitors(self) -> set[str]:
         return {address.name for address in on_this_machine()}
 
     def poll(self) -> dict[int, Report]:
@@ -76,8 +76,8 @@ class RunningJob:
     def has_ended(self, rank: int) -> bool:
         """Returns whether the rank had ended at the last poll.
 
-        A rank that its peers report as silent does not count, since a call to an unreachable host may fail the same
-        way.
+        A rank that its peers report as silent does not count as ended, since a request to an unreachable host may fail
+        with the same error as one to an ended rank.
         """
         return rank not in self.missed and self.ranks[rank].name in self._ended
 
@@ -99,7 +99,7 @@ class RunningJob:
         if len(addresses) > MAX_DIRECT:
             seconds = _TREE_TIMEOUT + len(addresses) / _RANKS_PER_SECOND
             # Local ranks come first, since remote ones may be unable to connect to this machine.
-            addresses.sort(key=lambda address: address.name not in self._local)
+            addresses.sort(key=lambda address: address.name not in self._local_monitors)
         answers, self._ended = survey(self._client, addresses, b"look", seconds)
         for rank, answer in self._by_rank(answers).items():
             silent, _, report = answer.partition(b"\n")
