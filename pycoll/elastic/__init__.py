@@ -1,1 +1,1 @@
-"""Training that goes on when machines fail. Nothing is imported here: only snapshots need torch."""
+"""Fault-tolerant and elastic training. This module imports nothing, since only snapshots need torch."""

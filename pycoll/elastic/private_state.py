@@ -13,14 +13,17 @@ from .state_tree import parameters_of, take_apart
 
 
 def may_be_private(stateful: Any) -> bool:
-    """Whether an object's state may be private to a rank. It is not for pycoll's objects, which redistribute their
-    state, nor for optimizers and gradient scalers, whose state is valid on any rank."""
+    """Whether an object's state may be valid on only one rank.
+
+    The result is False for pycoll's objects, which redistribute their state, and for optimizers and gradient scalers,
+    whose state is valid on any rank.
+    """
     is_ours = type(stateful).__module__.startswith("pycoll.")
     return not is_ours and not isinstance(stateful, (torch.optim.Optimizer, torch.amp.GradScaler))
 
 
 def has_local_steps(objects: Iterable[Any]) -> bool:
-    """Whether an optimizer lets the ranks' models drift apart, so that they differ and still are replicas."""
+    """Whether one of the objects is an optimizer that takes local steps, so that the model's replicas may differ."""
     return any(isinstance(each, OptimizerWrapper) and not isinstance(each, DataParallelOptimizer) for each in objects)
 
 

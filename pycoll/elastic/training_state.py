@@ -25,7 +25,7 @@ class TrainingState(dict[str, Any]):
         self.others = {name: stateful for name, stateful in others.items() if stateful is not None}
 
     def check(self, caller: str) -> None:
-        """Raises InvalidArgument for a name or an object that `caller` cannot take."""
+        """Raises InvalidArgument for an invalid name or object. caller: the API name for the error message."""
         for name, stateful in self.items():
             _check(caller, name, stateful)
 

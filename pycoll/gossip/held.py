@@ -10,9 +10,10 @@ from ..training.state.state_dicts import Entries
 
 
 class Held:
-    """Tracks the parameters that an exchange must leave alone: frozen ones, and those that the script has replaced.
+    """Tracks the parameters that a gossip exchange must not change, as two sets of indices into `flat`.
 
-    They are named by their index in `flat`. overlap: an exchange is in flight while the script runs.
+    `frozen` has the frozen parameters, and `replaced` those that the script has overwritten during an exchange.
+    overlap: whether an exchange is in flight while the script runs.
     """
 
     def __init__(self, flat: Flat, *, overlap: bool) -> None:
@@ -21,12 +22,12 @@ class Held:
         self.restart()
 
     def restart(self) -> None:
-        """Resets both sets, after an exchange."""
+        """Resets the sets `frozen` and `replaced`, after an exchange."""
         self.frozen = set(range(len(self._parameters)))  # These were frozen in every step since then.
         self.replaced: set[int] = set()  # For these, the correction in flight belongs to former values.
 
     def follow(self, *, is_step: bool) -> None:
-        """Updates both sets from the parameters as the script has left them."""
+        """Updates the sets `frozen` and `replaced` from the parameters' current state."""
         self.frozen = {i for i in self.frozen if _is_frozen(self._parameters[i])}
         if self._watch:
             self.replaced |= self._watch.accept(set(), is_step=is_step)

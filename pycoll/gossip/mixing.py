@@ -179,12 +179,12 @@ class Gossip:
         self._receive()
         owner = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size}
         own = {"step": self.step, "weight": self.weight, "arrays": self._state, "pending": self._correction}
-        return _with_arrays({**owner, **own})
+        return _copy_arrays({**owner, **own})
 
     def full_state_dict(self, root: int = 0) -> dict[str, Any] | None:
         """Returns the states of all ranks, on rank `root`; None on the others. Collective."""
         states = self._comm.gather_object(self.state_dict(), root)
-        return None if states is None else {"version": VERSION, "states": [_with_arrays(state) for state in states]}
+        return None if states is None else {"version": VERSION, "states": [_copy_arrays(state) for state in states]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Loads this rank's state_dict(), or a full_state_dict().
@@ -217,7 +217,7 @@ class Gossip:
         self.step, self.weight, self._state, self._correction = loaded
 
     def close(self) -> None:
-        """Closes the communicator; collective, in the sense that others' exchanges with this rank then raise."""
+        """Closes the communicator. Other ranks' exchanges with this rank then raise, so all ranks should call it."""
         self._comm.close()
 
     # ---- Internals
@@ -329,8 +329,8 @@ class Gossip:
         return values.reshape(-1)
 
 
-def _with_arrays(state: dict[str, Any]) -> dict[str, Any]:
-    """Returns the state with copies of its arrays, also where pickling has made tensors of them."""
+def _copy_arrays(state: dict[str, Any]) -> dict[str, Any]:
+    """Returns the state with NumPy copies of its arrays, including those that were saved as tensors."""
     pending = None if state["pending"] is None else stored(state["pending"])
     return {**state, "arrays": {name: stored(array) for name, array in state["arrays"].items()}, "pending": pending}
 

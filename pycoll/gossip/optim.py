@@ -148,8 +148,9 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _with_recovery(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Runs `work`, and with on_failure="continue" repeats it until no rank is lost during it.
 
-        step: the step that it belongs to; it is skipped if the others have done that step without this rank.
-        confirmed: no survivor continues while another one needs it to regroup.
+        step: the training step of `work`, which is skipped if the other ranks have done that step without this rank.
+        confirmed: whether the ranks confirm success to each other, so that none returns while another still needs it
+        for recovery.
         """
         if not self.goes_on:
             return work()
@@ -239,7 +240,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._steps, self._resume_step = steps, 0
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
-        """Refuses the state of other ranks before a Snapshot has loaded anything."""
+        """Checks a state from a Snapshot, and rejects that of other ranks before the Snapshot has loaded anything."""
         self.gossip._parse_state(self._pycoll_entry(state, "gossip")["gossip"])
         return state
 

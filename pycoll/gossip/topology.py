@@ -2,8 +2,9 @@
 
 At a step rank i sends to the ranks peers(i), and all that a rank holds is divided evenly: each of its peers takes
 1 / (1 + peers) of it, and so does the rank itself. As a matrix W, x(t + 1) = W x(t); its columns sum to 1, so the sum
-over ranks stays. Where as many ranks send to a rank as it sends to, rows sum to 1 too, and all ranks' values go to the
-mean. Else (`balanced` is False) they go to multiples of it that push-sum divides out.
+over ranks is preserved. If all ranks have the same in-degree and out-degree, rows sum to 1 too, and all ranks' values
+converge to the mean. Otherwise (`balanced` is False) they converge to multiples of the mean, whose factors push-sum
+divides out.
 """
 
 import functools
@@ -81,7 +82,7 @@ class Ring(Topology):
     """Sends to the next and the previous rank. Any number of ranks; the spectral gap falls as 1 / ranks²."""
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + 1) % size, (rank - 1) % size))
+        return _distinct_peers(rank, ((rank + 1) % size, (rank - 1) % size))
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,7 @@ class Torus(Topology):
         row, column = divmod(rank, columns)
         across = (row * columns + (column + d) % columns for d in (1, -1))
         along = ((row + d) % rows * columns + column for d in (1, -1))
-        return _others(rank, (*across, *along))
+        return _distinct_peers(rank, (*across, *along))
 
 
 @dataclass(frozen=True)
@@ -120,7 +121,7 @@ class Exponential(Topology):
     """
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + (1 << k)) % size for k in range(_ceil_log2(size))))
+        return _distinct_peers(rank, ((rank + (1 << k)) % size for k in range(_ceil_log2(size))))
 
 
 @dataclass(frozen=True)
@@ -134,7 +135,7 @@ class OnePeerExponential(Topology):
         return max(1, _ceil_log2(size))
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + (1 << step % max(1, _ceil_log2(size)))) % size,))
+        return _distinct_peers(rank, ((rank + (1 << step % max(1, _ceil_log2(size)))) % size,))
 
 
 @dataclass(frozen=True)
@@ -148,7 +149,7 @@ class RandomMatching(Topology):
         check_whole("RandomMatching", "seed", self.seed, 0)
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, (_partners(self.seed, size, step)[rank],))
+        return _distinct_peers(rank, (_partners(self.seed, size, step)[rank],))
 
     def mean_square(self, size: int, steps: int = 1000) -> float:
         # This needs no samples: W is a projection, so W^T W = W, and all pairs of ranks are equally likely.
@@ -170,7 +171,7 @@ class RandomPeer(Topology):
         check_whole("RandomPeer", "seed", self.seed, 0)
 
     def peers(self, rank: int, size: int, step: int) -> Sequence[int]:
-        return _others(rank, ((rank + _random_offsets(self.seed, size, step)[rank]) % size,))
+        return _distinct_peers(rank, ((rank + _random_offsets(self.seed, size, step)[rank]) % size,))
 
 
 def checked_peers(topology: Topology, size: int, step: int) -> list[list[int]]:
@@ -199,7 +200,7 @@ def checked_peers(topology: Topology, size: int, step: int) -> list[list[int]]:
     return peers
 
 
-def _others(rank: int, ranks: Iterable[int]) -> tuple[int, ...]:
+def _distinct_peers(rank: int, ranks: Iterable[int]) -> tuple[int, ...]:
     return tuple(sorted(set(ranks) - {rank}))
 
 

@@ -15,7 +15,7 @@ FREQUENT = 10  # keys that the statistics name
 
 
 class _Values:
-    """An iterator over a key's values that counts, and calls `check` for each."""
+    """An iterator over a key's values, which counts them and calls `check` before each one."""
 
     def __init__(self, group: Iterator[tuple[Any, Any]], check: Callable[[], None]) -> None:
         self._group, self._check, self.count = group, check, 0

@@ -1,4 +1,4 @@
-"""run(), which takes a job through its map, shuffle and reduce phases."""
+"""run(), which executes a job's map, shuffle and reduce phases."""
 
 import contextlib
 import functools
@@ -41,7 +41,7 @@ def run(
     on_failure: Literal["raise", "continue"] = "raise",
     encrypt: bool | Encrypt = False,
 ) -> Result:
-    """Maps records to pairs, brings the pairs of each key to one rank, and reduces them there. Collective.
+    """Maps records to pairs, sends the pairs of each key to one rank, and reduces them there. Collective.
 
     ::
 
@@ -71,8 +71,8 @@ def run(
         on_failure: with "continue", if ranks are lost after all have entered this call, the survivors map the lost
             ranks' splits again, keep their own map output, and resume from the shuffle. Rank-local records cannot be
             mapped again.
-        encrypt: True encrypts the files in `folder`, each with a random key that ends with it; a key, as for a
-            Snapshot, does the same. The files in `output` stay plain.
+        encrypt: True encrypts the files in `folder`, each with a random key that is discarded with the file; a key, as
+            for a Snapshot, does the same. The files in `output` stay plain.
 
     Returns:
         This rank's Result.

@@ -69,7 +69,7 @@ class Memory:
         return self.left // 16
 
     def too_large(self, parts: list[list[Segments]], fold: str) -> bool:
-        """Returns whether the largest records of these segments, one of each, do not fit in memory together.
+        """Returns whether merging these segments would exceed the budget, with each one's largest record in memory.
 
         Sets are exempt, since the merged set would take the same bytes.
         """

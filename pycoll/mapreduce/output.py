@@ -81,7 +81,7 @@ class Output:
             )
 
     def write(self, merge: Merge, kinds: Kinds, bytes: int, step: Callable[[], None]) -> None:
-        """Writes all records of `merge` to a draft file, about `bytes` at a time, and calls `step` after each write."""
+        """Writes all records of `merge` to a temporary file, about `bytes` at a time, and calls `step` after each."""
         system, path = self._system_and_path()
         self._written = f"{path}/.{self._name(self._comm.rank)}.draft"
         with system.open(self._written, "wb") as file:
@@ -93,7 +93,7 @@ class Output:
                 step()
 
     def publish(self) -> None:
-        """Renames all ranks' drafts to their final names, and then deletes an earlier job's shards. Collective."""
+        """Gives all ranks' temporary files their final names, and then deletes an earlier job's shards. Collective."""
         system, path = self._system_and_path()
         name = f"{path}/{self._name(self._comm.rank)}"
         with agreement(self._comm, "mapreduce"):
@@ -110,7 +110,8 @@ class Output:
     def move(self, comm: Communicator, *, begun: bool) -> None:
         """Restarts on the survivors' communicator, and deletes what any rank of the old one has written. Collective.
 
-        begun: all ranks know which shards are of an earlier job. Before that, nothing was written.
+        begun: whether all ranks have learned which existing shards belong to an earlier job. If not, nothing was
+        written yet.
         """
         system, path = self._system_and_path()
         written = [self._name(rank) for rank in range(self._comm.size) if begun]

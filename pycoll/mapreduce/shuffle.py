@@ -20,7 +20,7 @@ Cut = Callable[[Collector], list[list[Segments]]]
 def cut_by_hash(comm: Communicator, collector: Collector) -> Cut:
     """Returns a partitioner that assigns hash buckets to the ranks so that their bytes are even.
 
-    A bucket that is large by one frequent key makes its rank get fewer of the others. Collective.
+    A rank that gets a large bucket, such as one with a very frequent key, gets fewer other buckets. Collective.
     """
     local_bytes = collector.bucket_bytes()
     total = comm.allreduce(local_bytes.astype(np.int64))
@@ -58,11 +58,10 @@ def cut_by_range(comm: Communicator, collector: Collector, memory: Memory) -> Cu
 def shuffle(
     comm: Communicator, parts: list[list[Segments]], fold: str, order: str, folder: Folder, memory: Memory
 ) -> tuple[list[list[Segments]], int]:
-    """Sends each rank its part. Collective: rounds of one uneven alltoall each, until all have sent all.
+    """Sends each rank its part of the records, in rounds of one alltoallv each. Collective.
 
-    Returns: what each rank has for this one, in rank order; the bytes that this rank sent.
-
-    Raises: on all ranks, if one cannot read or write its files, or has no room for the largest records that come.
+    Returns the segments received from each rank, in rank order, and the bytes that this rank sent. Raises on all ranks
+    if one cannot read or write its files, or lacks the memory for the largest incoming records.
     """
     _check_memory(comm, parts, fold, memory)
     most = memory.round(comm.size)

@@ -1,4 +1,4 @@
-"""The buffers of a parameter server's model, which a worker hands over when it closes."""
+"""The buffers of a parameter server's model, which a worker sends to the servers when it closes."""
 
 from collections.abc import Mapping, Sequence
 
@@ -9,14 +9,14 @@ from ..optim.shared_model import SharedModel
 
 
 class Buffers(SharedModel):
-    """The buffers of the model's modules, and further tensors that the program has `given`.
+    """The buffers of the model's modules, and the extra tensors in `given` that are treated as buffers.
 
     Their keys are the same on all ranks.
     """
 
     def __init__(self, given: Sequence[torch.Tensor]) -> None:
         super().__init__("ParameterServer", shares_statistics=True)
-        self._given = {str(i): tensor for i, tensor in enumerate(given)}
+        self._extra_buffers = {str(i): tensor for i, tensor in enumerate(given)}
         self._versions_at_start: dict[str, int] = {}
         self._seen: dict[str, object] = {}
         self._changed: set[str] = set()
@@ -50,13 +50,16 @@ class Buffers(SharedModel):
     def tensors(self) -> dict[str, torch.Tensor]:
         """Returns the buffers by key, without copying them."""
         found = {key: self._memory(entry) for key, entry in self._entries.items() if entry.is_shared}
-        return self._given | {key: memory for key, memory in found.items() if memory is not None}
+        return self._extra_buffers | {key: memory for key, memory in found.items() if memory is not None}
 
     def assign(self, values: Mapping[str, torch.Tensor]) -> None:
-        """Copies in another rank's tensors() and loaded(). A buffer may have another shape there, or be unset here."""
+        """Copies the results of another rank's tensors() and loaded() into this rank's model.
+
+        A buffer may have another shape on that rank, or be unset on this one.
+        """
         own, loaded = self.tensors(), self.loaded()
         for key, value in values.items():
-            if key in self._given:
+            if key in self._extra_buffers:
                 own[key].detach().copy_(value)
             elif (entry := self._entries.get(key)) and (module := entry.module()) is not None:
                 if key in own and (own[key].dtype, own[key].shape) == (value.dtype, value.shape):

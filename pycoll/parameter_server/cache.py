@@ -21,7 +21,7 @@ class Cache:
         self.versions: dict[int, int] = {}
         self.watch, self.shapes = EditWatch(parameters), [parameter.shape for parameter in parameters]
         self.pulled_whole: set[int] = set()  # the indices of parameters that were pulled with all their rows
-        self._shown: dict[int, int] = {}  # the version of each piece that was pulled whole
+        self._piece_versions: dict[int, int] = {}  # the version of each piece that was pulled whole
         self._pieces, self._parameters = pieces, parameters
         encoded = [piece for piece in pieces if codec is not None and piece.compressed]
         self._held = {p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded}
@@ -31,8 +31,8 @@ class Cache:
         return piece.index in self._held
 
     def is_exact(self, piece: Piece, version: int) -> bool:
-        """Returns whether pulls have left exactly the servers' values of that version in the piece."""
-        return version == (0 if self.is_held(piece) else self._shown.get(piece.index, 0))
+        """Returns whether the worker's copy of the piece is known to equal the server's at that version exactly."""
+        return version == (0 if self.is_held(piece) else self._piece_versions.get(piece.index, 0))
 
     def take(self, reply: Reply) -> None:
         """Decodes a reply in place, so that each entry's `wire` holds float32 values."""
@@ -56,7 +56,7 @@ class Cache:
                     numbers = torch.from_numpy(entry.wire)
                     if entry.rows is None:
                         target.copy_(numbers.view(target.shape))
-                        self._shown[piece.index] = reply.version
+                        self._piece_versions[piece.index] = reply.version
                         self.pulled_whole.add(piece.parameter)
                     else:
                         rows = torch.from_numpy(entry.rows)

@@ -22,7 +22,10 @@ _TIMEOUT_MARGIN = 5.0  # extra seconds, so that a server times out first, since 
 
 
 class Client:
-    """Runs jobs in the order given, in one thread: each encodes, asks servers, waits for all replies, decodes."""
+    """A worker's background thread, which runs the submitted jobs in order.
+
+    A job encodes requests, sends them to the servers, waits for all replies, and decodes them.
+    """
 
     def __init__(self, holders: Holders, local: Server | None, meeting: Meeting | None) -> None:
         self.rank, self.servers = holders.own, holders.servers

@@ -63,9 +63,10 @@ class Dispatcher:
         self._answered: dict[int, tuple[int, Reply]] = {}
 
     def take(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> None:
-        """Handles a request, and answers now or once other workers' requests admit it. Raises what the shard raises.
+        """Handles a request, and calls `answer` now or once the staleness bound admits the request.
 
-        Raises MismatchError if a mean lacks a worker that has left.
+        Propagates the shard's exceptions. Raises MismatchError in mode "sync" if a worker has left after fewer pushes
+        than another has made.
         """
         if request.number:
             number, reply = self._answered.get(worker, (0, None))
@@ -95,7 +96,7 @@ class Dispatcher:
         for waiting in self._waiting:
             if time.monotonic() - waiting.since > timeout:
                 if waiting.request.load is not None:
-                    missing = ", ".join(str(worker) for worker in sorted(self.present() - self._loading().keys()))
+                    missing = ", ".join(str(worker) for worker in sorted(self.present() - self._load_requests().keys()))
                     raise Timeout(
                         f"parameter server, rank {self._rank}: rank {waiting.worker} called load_state_dict and waited "
                         f"{timeout:g} s for rank {missing} to do so"
@@ -123,7 +124,7 @@ class Dispatcher:
 
     def _advance_one(self) -> bool:
         """Advances one queued request, and returns False if none can advance."""
-        loading = self._loading()
+        loading = self._load_requests()
         if loading and loading.keys() == self.present():
             self._load(loading)
             return True
@@ -137,7 +138,7 @@ class Dispatcher:
         """Returns the workers that have not left."""
         return set(self._bound.clocks) - self._bound.left
 
-    def _loading(self) -> dict[int, _Waiting]:
+    def _load_requests(self) -> dict[int, _Waiting]:
         return {waiting.worker: waiting for waiting in self._waiting if waiting.request.load is not None}
 
     def _load(self, loading: dict[int, _Waiting]) -> None:

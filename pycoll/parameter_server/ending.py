@@ -1,4 +1,4 @@
-"""A context manager for objects that ranks share, which ends normally on all of them, or with one error."""
+"""A context manager for objects that span ranks: all ranks close normally, or all raise the same error."""
 
 from types import TracebackType
 from typing import Self

@@ -1,4 +1,4 @@
-"""Brings the servers' parameters into a rank's model once the workers have finished."""
+"""Loads the servers' parameters into a rank's model once the workers have finished."""
 
 import math
 import time
@@ -33,7 +33,8 @@ def wait_limit(wait: bool | None, trained_seconds: float) -> float:
 class FinalModel:
     """Pulls the final parameters into a rank's model.
 
-    Rank 0 gets all of them. Other ranks get those that they have pulled whole, and so no embedding table.
+    Rank 0 gets all of them. Other ranks get only the parameters that they have pulled with all rows before, and so no
+    embedding table that they pull by rows.
     """
 
     def __init__(
@@ -80,8 +81,8 @@ class FinalModel:
     def _await_end(self, call: str, timeout: float, limit: float) -> tuple[dict[int, Reply], Timeout | None]:
         """Polls the servers until all workers have closed.
 
-        Returns the last replies, and a Timeout if it gave up. Without updates it gives up before the servers do, since
-        the workers may be waiting for this rank.
+        Returns the last replies, and a Timeout if it stopped waiting. If no update arrives, it stops after half of
+        `timeout`, before the servers time out, since the workers may be waiting for this rank.
         """
         caller, pause, versions, has_logged = f"{call}: rank {self._client.rank}", _POLL_SECONDS[0], None, False
         begin = updated = time.monotonic()

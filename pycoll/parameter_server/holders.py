@@ -21,8 +21,8 @@ class Holders:
 
     def __init__(self, comm: Communicator, servers: Sequence[int], copies: bool) -> None:
         self.own, self.servers = comm.rank, list(servers)
-        self._first = comm.members
-        self._sending = threading.Lock()  # A message takes two sends, which must not interleave.
+        self._original_members = comm.members
+        self._send_lock = threading.Lock()  # A message takes two sends, which must not interleave.
         self.move(comm)
         self.replicas = {server: [server] for server in servers}
         if copies and len(servers) > 1:
@@ -32,7 +32,7 @@ class Holders:
     def move(self, comm: Communicator) -> None:
         """Switches to the survivors' communicator."""
         self.comm = comm
-        self.ranks = [self._first.index(member) for member in comm.members]  # the survivors
+        self.ranks = [self._original_members.index(member) for member in comm.members]  # the survivors
 
     def place(self, rank: int) -> int:
         """Translates an original rank into one of the current communicator."""
@@ -41,7 +41,7 @@ class Holders:
     def send(self, requests: Requester, message: Any, to: int) -> None:
         """Starts to send a message to a server. Several threads of a rank may call it."""
         content = dumps(message)
-        with self._sending:
+        with self._send_lock:
             requests.send(content, self.place(to))
 
     def primary_shards(self, rank: int) -> list[int]:

@@ -154,7 +154,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return loss
 
     def _share_buffers(self) -> None:
-        """Gives all workers that step together the first one's buffers, as DistributedOptimizer does."""
+        """Copies the first worker's buffers to all workers that step together, as DistributedOptimizer does."""
         self._steps += 1
         buffers, is_due = self.server._buffers, self._steps % INTERVAL == 0  # Training may change other buffers now.
         if (workers := self._workers) and not self._continues:
@@ -239,12 +239,12 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return state if self._rank == self._first else None
 
     def load_state_dict(self, state_dict: Any) -> None:
-        """Loads a state_dict, a list of all workers', a full one, or the wrapped optimizer's; load the model first. All
-        workers call it.
+        """Loads a checkpoint into the workers and the servers. All workers call it, after loading the model.
 
-        Servers take parameters and state from the lowest-ranked worker. A list or a full state may come from other
-        workers: what its residuals owe the model stays the same. The remaining compression error of `pull_codec` is
-        delivered at once.
+        state_dict: this worker's state_dict(), a list of all workers' states, a full_state_dict(), or the state of the
+        wrapped optimizer. Servers get parameters and state from the lowest-ranked worker. A list or a full state may
+        come from another set of workers; the residuals are then redistributed so that their total effect on the model
+        is unchanged. The remaining compression error of `pull_codec` is delivered at once.
         """
         self.synchronize()
         states = [self._validated_state(each) for each in states_of(state_dict)]

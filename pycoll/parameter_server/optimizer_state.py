@@ -1,4 +1,4 @@
-"""Splits an optimizer's state into that of pieces, and joins it again."""
+"""Splits a parameter's optimizer state by piece (a range of rows that one server holds), and joins it again."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -17,7 +17,7 @@ def cut_state(state: State, piece: Piece, parameter: torch.Tensor) -> State:
 
 
 def check_cut(state: State, piece: Piece, parameter: torch.Tensor) -> None:
-    """Raises InvalidArgument if part of a value in the state belongs to the piece, but it is unknown which part."""
+    """Raises InvalidArgument if the optimizer state has a value that cannot be split at the piece's rows."""
     rows = Rows(parameter)
     check_parts([(0, rows.length, state)], rows, piece.begin, piece.end)
 

@@ -272,8 +272,9 @@ class ParameterServer(Ending):
         """Restores parameter values, per-parameter state and group options on servers and workers.
 
         All workers call it between two updates; the lowest rank's values are used. saved: from this worker's
-        checkpoint(), or a list of all workers', or None. A list may come from other workers than the present ones; what
-        its residuals owe the model stays the same. Residuals that cannot be taken over give a RuntimeWarning.
+        checkpoint(), or a list of all workers', or None. A list may come from another set of workers; the residuals are
+        then redistributed so that their total effect on the model is unchanged. Residuals that cannot be taken over
+        give a RuntimeWarning.
         """
         worker, own = self._require_worker("restore"), None
         all_saved = [saved] if isinstance(saved, Mapping) else list(saved or [])

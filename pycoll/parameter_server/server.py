@@ -44,7 +44,7 @@ class Server:
 
     def connect(self) -> None:
         """Switches to the current communicator."""
-        self._requests, self._others = Responder(self._holders.comm), Requester(self._holders.comm)
+        self._requests, self._to_servers = Responder(self._holders.comm), Requester(self._holders.comm)
         self._loss = None
 
     def start(self) -> None:
@@ -112,7 +112,7 @@ class Server:
                 time.sleep(_POLL_INTERVAL)
                 self._check_deadlines()
         self._requests.flush()
-        self._others.flush()
+        self._to_servers.flush()
 
     def _on_message(self, sender: int, message: Request | Forwarded | Stored) -> None:
         if isinstance(message, Request):
@@ -123,7 +123,7 @@ class Server:
                 self.copies.stored(message)
                 return
             request = message.request
-            self._holders.send(self._others, Stored(request.shard, message.worker, request.number), sender)
+            self._holders.send(self._to_servers, Stored(request.shard, message.worker, request.number), sender)
             self.dispatchers[request.shard].take(message.worker, request, lambda reply: None)
 
     def ask_local(self, request: Request, timeout: float) -> Reply:
@@ -178,7 +178,7 @@ class Server:
                 "queue_length": sum(each.waiting() for each in primaries),
                 "shard_bytes": sum(each.store.nbytes for each in self.dispatchers.values()),
                 "received_bytes": self._requests.received_bytes,
-                "sent_bytes": self._requests.sent_bytes + self._others.sent_bytes,
+                "sent_bytes": self._requests.sent_bytes + self._to_servers.sent_bytes,
             }
 
     def _primary_dispatchers(self) -> list[Dispatcher]:
@@ -211,7 +211,7 @@ class Server:
             backup = self._holders.copy_of(request.shard)
             if backup is not None:
                 answer = self.copies.forwarded(worker, request, answer)
-                self._holders.send(self._others, Forwarded(worker, request), backup)
+                self._holders.send(self._to_servers, Forwarded(worker, request), backup)
             self.dispatchers[request.shard].take(worker, request, answer)
 
     def _check_deadlines(self) -> None:

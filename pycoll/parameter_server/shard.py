@@ -18,8 +18,9 @@ from .protocol import Entry, Loaded
 class Shard:
     """One server's part of the parameters, as one float32 tensor for each piece, and the optimizer that updates it.
 
-    version: the number of updates so far. With a codec for pulls, a worker is sent what has changed since its last
-    pull, encoded: `held` is what it then has, to the bit, so what encoding leaves out is in the next difference.
+    version: the number of updates so far. With a codec for pulls, a worker gets the encoded difference from its own
+    copy of the parameters. The shard tracks that copy bit for bit, so the compression error is part of the next
+    difference.
     """
 
     def __init__(
@@ -86,7 +87,8 @@ class Shard:
     def collect(self, worker: int, entries: Iterable[Entry], tables: Sequence[int]) -> None:
         """Stores a worker's gradients for the next update.
 
-        A table's piece with no pushed rows gets an empty sparse gradient, because optimizers count steps.
+        tables: the indices of the parameters with sparse gradients. Their pieces get an empty sparse gradient if no
+        rows were pushed, because optimizers count steps.
         """
         gradients = {
             i: torch.sparse_coo_tensor(

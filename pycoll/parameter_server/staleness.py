@@ -16,7 +16,7 @@ class Mode:
     """
 
     name: str
-    staleness: float  # pushes that a worker may be ahead of the slowest one when it goes on
+    staleness: float  # pushes that a worker may be ahead of the slowest one without having to wait
 
     @property
     def averages(self) -> bool:
@@ -30,7 +30,8 @@ class Mode:
 def bounded(staleness: int) -> Mode:
     """Returns the asynchronous mode in which a worker waits while more than `staleness` pushes ahead of the slowest.
 
-    Stale synchronous parallel (Ho et al., NIPS 2013). With 0, workers go in step, each push an update of its own.
+    Stale synchronous parallel (Ho et al., NIPS 2013). With 0, workers run in lockstep, but each push is a separate
+    update.
     """
     check_whole("bounded", "staleness", staleness, 0)
     return Mode("bounded", staleness)

@@ -46,9 +46,10 @@ class Pending:
         return self._future.done()
 
     def wait(self, timeout: float | None = None) -> None:
-        """Waits; what was pulled is then in the parameters.
+        """Waits for the operation, and writes any pulled values to the parameters.
 
-        timeout: seconds; after them Timeout is raised, and the operation goes on. None: its own deadline holds.
+        timeout: seconds after which Timeout is raised, while the operation keeps running. With None, only the
+        operation's own deadline applies.
         """
         refuse_fork("wait", self._future)
         if not futures.wait([self._future], wait_limit(timeout)).done:
@@ -88,7 +89,7 @@ class Worker:
         return self._cache.watch
 
     def upload(self, written: Mapping[int, torch.dtype]) -> None:
-        """Adds the values of these parameters to the next request, a push. written: from EditWatch."""
+        """Attaches the current values of edited parameters to the next push. written: from EditWatch.written()."""
         self._edits = {}
         for i, dtype in written.items():
             for piece in self._pieces_of[i]:
@@ -159,8 +160,9 @@ class Worker:
     def state(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
         """Returns the servers' optimizer state of each parameter, and the rest of a checkpoint, for load().
 
-        `step` and `residuals`: of error feedback. `exact`: the servers' float32 numbers of parameters that workers have
-        rounded or encoded. State that the optimizer keeps in its groups is written to this worker's.
+        That rest has `step` and `residuals`, the state of error feedback, and `exact`, the servers' float32 values of
+        the parameters that workers get rounded or encoded. State that the servers' optimizer keeps in its parameter
+        groups is copied to the groups of this worker's optimizer.
         """
         requests = {server: Request(state=True) for server in self._client.servers}
         for piece in self._pieces:

@@ -80,7 +80,10 @@ class Chunk:
 
 
 def chunk(function: Callable[..., Any], columns: list[Any], retries: int, retry_on: RetryOn, most: float) -> Chunk:
-    """Calls `function` with each row of the columns, one column an argument; begins no call after `most` seconds."""
+    """Calls `function` as map(function, *columns) would, and returns the results as a Chunk.
+
+    It stops at the first call that still raises after its retries, and starts no call after `most` seconds.
+    """
     begin, results = time.perf_counter(), []
     for arguments in zip(*columns, strict=True):
         try:
@@ -123,7 +126,10 @@ def _portable(outcome: Outcome, checks_elements: bool = False) -> Outcome:
 
 
 def _pickling_error(value: Any) -> str | None:
-    """Returns why a value does not survive pickling, or None if it does, and then remembers its type."""
+    """Returns why a value cannot be pickled and unpickled, or None if it can.
+
+    On success it caches the value's type as picklable, unless the value is an exception.
+    """
     if type(value) in (int, float, str) or (type(value) is np.ndarray and not value.dtype.hasobject):
         return None
     try:

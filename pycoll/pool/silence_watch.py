@@ -12,8 +12,8 @@ _POLL_INTERVAL = 0.25  # seconds between two checks of the workers
 def watch_silences(workers: Sequence[RemoteWorker]) -> None:
     """Adjusts the timeout of each worker's communicator, until all workers have ended.
 
-    If all workers are silent, the master may be the one that is cut off. When an outage ends, workers come back one
-    after the other, so the short timeout starts again from then.
+    If all workers are silent, the master itself may be cut off, so the long timeout applies. After such an outage,
+    workers reconnect one by one, so the short timeout is counted from the end of the outage.
     """
     all_silent_at = -float("inf")  # when all workers were last silent
     while working := [worker for worker in workers if worker.thread.is_alive()]:

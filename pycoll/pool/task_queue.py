@@ -76,9 +76,10 @@ class TaskQueue:
         self.answered(batch)
 
     def lose(self, batches: Sequence[list[Task]]) -> tuple[int, list[Task]]:
-        """Handles a worker's death with these batches. Returns the number of requeued tasks, and the tasks that fail.
+        """Handles the death of a worker, given its unanswered batches.
 
-        The worker had begun the first batch. A task that is alone in that batch fails if it has used up its retries.
+        Returns the number of requeued tasks, and the tasks that fail. The worker had begun the first batch. A task that
+        is alone in that batch fails if it has used up its retries.
         """
         with self._changed:
             self.workers -= 1

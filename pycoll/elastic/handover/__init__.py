@@ -1,4 +1,4 @@
-"""The state of a training run, handed to newcomers."""
+"""Transfers the training state to processes that join a running job (newcomers)."""
 
 from .handover import Handover
 

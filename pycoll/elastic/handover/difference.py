@@ -17,12 +17,13 @@ def complete(comm: Communicator, image: Image, members: Sequence[int]) -> tuple[
     """Sends newcomers the pieces in which their state differs from the members'. Collective.
 
     Returns the image that this rank has to load and the number of bytes received; None and 0 on members. members: the
-    ranks that have the state. Common tensors come from all of them, the others from the first.
+    ranks that have the state. The tensors in `image.common` are sent by all members, and those in `image.others` by the
+    first member.
     """
     is_new = comm.rank not in members
     trees, common, others = comm.broadcast_object(image.outline() if comm.rank == members[0] else None, root=members[0])
     if is_new:
-        image = Image(trees, _fitted(image.common, common), _fitted(image.others, others))
+        image = Image(trees, _match_shapes(image.common, common), _match_shapes(image.others, others))
     received = _send_differences(comm, image.common, common, members, is_new)
     received += _send_differences(comm, image.others, others, members[:1], is_new)
     return image if is_new else None, received
@@ -31,7 +32,8 @@ def complete(comm: Communicator, image: Image, members: Sequence[int]) -> tuple[
 def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], members: Sequence[int]) -> None:
     """Gives newcomers the mean of the members' residuals. Collective.
 
-    The mean over all ranks is what error feedback still owes the model, and so it stays what it was.
+    This keeps the mean residual over all ranks unchanged, which is the part of the gradients that error feedback has
+    yet to apply.
     """
     is_new = comm.rank not in members
     for residual in residuals:
@@ -46,8 +48,10 @@ def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], membe
 def _send_differences(
     comm: Communicator, tensors: Mapping[str, torch.Tensor], shapes: Shapes, owners: Sequence[int], is_new: bool
 ) -> int:
-    """Sends newcomers the pieces that differ. The owners take turns with the pieces. Returns the bytes received
-    here."""
+    """Sends newcomers the pieces whose checksums differ, and returns the bytes that this rank has received.
+
+    owners: the ranks that send. Pieces are assigned to them round-robin.
+    """
     count = count_of(sum(math.prod(shape) * dtype.itemsize for shape, dtype in shapes.values()))
     takes_part = is_new or comm.rank in owners
     pieces = Pieces(_on_host(tensors[name]) for name in shapes) if takes_part else None
@@ -81,7 +85,7 @@ def _signed(checksum: int) -> int:
     return checksum - (1 << 64) if checksum >> 63 else checksum
 
 
-def _fitted(tensors: Mapping[str, torch.Tensor], shapes: Shapes) -> dict[str, torch.Tensor]:
+def _match_shapes(tensors: Mapping[str, torch.Tensor], shapes: Shapes) -> dict[str, torch.Tensor]:
     """Returns host tensors with `shapes`: the tensor of the same name where its shape and dtype match, else zeros."""
     fitted = {}
     for name, (shape, dtype) in shapes.items():

@@ -66,7 +66,7 @@ class Handover:
             be at least the largest possible number of ranks.
         comm: the communicator, by default ``pycoll.init(on_failure="continue", wait=False)``.
         followers: other objects to notify of membership changes: anything with ``move(comm)``. A Snapshot of the same
-            communicator follows without being listed.
+            communicator is notified without being listed.
         others: other objects with ``state_dict()`` and ``load_state_dict()``, passed by keyword, a learning-rate
             scheduler for example. Their state must be the same on all members.
 
@@ -88,11 +88,11 @@ class Handover:
         self._comm = comm if isinstance(comm, ContinuingCommunicator) else ContinuingCommunicator(comm)
         self._lineage = lineage_of(self._comm)
         self._state = TrainingState(model, optimizer, data, others)
-        self._listed = list(followers)  # A Follower does not keep its owner alive.
+        self._user_followers = list(followers)  # A Follower does not keep its owner alive.
         # Of the objects with state, all but the data deal with losses by themselves.
         given = [(stateful, name == "data") for name, stateful in self._state.items()]
-        given += [(each, True) for each in self._listed]
-        self._followers: list[Follower] = [follower_of(each) or _Mover(each, on_loss) for each, on_loss in given]
+        given += [(each, True) for each in self._user_followers]
+        self._followers: list[Follower] = [follower_of(each) or _MoveAdapter(each, on_loss) for each, on_loss in given]
         self._cursors = [each for each in self._followers if isinstance(each, Cursor)]
         with agreement(self._comm, "Handover") as facts:  # type: ignore[arg-type]
             facts["what is handed over"] = ", ".join(self._state)
@@ -115,7 +115,7 @@ class Handover:
         self._fetch: StateFetch | None = None  # only on a newcomer
         self._members = [] if self._lineage.outside else self._comm.members  # the members that have the state
         self._has_admitted = False  # in the latest grow()
-        self._moving = False  # A join has begun, and followers must finish it even if the newcomers are lost.
+        self._is_join_pending = False  # A join has begun, and followers must finish it even if the newcomers are lost.
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
     @property
@@ -131,7 +131,7 @@ class Handover:
 
         Raises:
             InvalidArgument: step is invalid. On a newcomer also: the members' state does not match its optimizer, or
-                an object's state differs between the members, who then go on without this process.
+                an object's state differs between the members, who then continue without this process.
             MismatchError: ranks are at different steps. Raised on all ranks.
             PartitionLost: this rank is not allowed to continue.
         """
@@ -179,7 +179,7 @@ class Handover:
     # Members.
 
     def _poll(self, step: int) -> tuple[list[int], JoinPoll]:
-        """Returns the members that have taken part, and what they report. Collective."""
+        """All-reduces the members' JoinPoll reports. Returns the participating members and the result. Collective."""
         refusal = None
         try:
             check_whole("Handover.grow", "step", step, 0)
@@ -215,19 +215,21 @@ class Handover:
         return True
 
     def _followers_are_ready(self) -> bool:
-        """Whether the followers of all members can take newcomers. Collective."""
+        """Whether, on all members, every object that tracks the membership is ready for new ranks. Collective."""
         must_wait = not all(follower.is_ready() for follower in (*self._followers, *self._lineage.followers.values()))
         return not self._comm.allreduce(np.array([must_wait], np.uint8), "max")[0]
 
     def _offer_state(self) -> None:
-        """Tells the asking processes where to fetch the state: the current one, or the copy made for an earlier
-        newcomer."""
+        """Sends the processes that have asked to join the addresses from which to fetch the state. Collective.
+
+        The state served is the current one, or the copy that was made for an earlier newcomer.
+        """
         join_server, comm = self._lineage.open_join_server(), self._comm
         private = self._private_objects(comm)
         if not self._source:
             image = self._image(comm.size, private)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
-            steps = StepLog(self._inner, comm.rank, comm.size, nbytes) if self._inner else None
+            steps = StepLog(self._replay_optimizer, comm.rank, comm.size, nbytes) if self._replay_optimizer else None
             optimizer = self._state.optimizer
             stepping = None if has_own_state(optimizer) else getattr(optimizer, "optimizer", None)
             self._source = StateSource(image, stepping, steps, comm.members, join_server, comm.timeout)
@@ -245,7 +247,7 @@ class Handover:
             self._source = None
 
     @property
-    def _inner(self) -> torch.optim.Optimizer | None:
+    def _replay_optimizer(self) -> torch.optim.Optimizer | None:
         """The inner optimizer, if newcomers can replay its steps because all ranks give it the same gradients."""
         optimizer = self._state.optimizer
         return (
@@ -270,14 +272,14 @@ class Handover:
     def _replay(self) -> None:
         """Replays the steps that the members have taken since the fetch. If that fails, the final transfer is
         larger."""
-        if (fetch := self._fetch) and self._inner:
-            uncounted.add(self._inner)  # The members' count includes these steps.
+        if (fetch := self._fetch) and self._replay_optimizer:
+            uncounted.add(self._replay_optimizer)  # The members' count includes these steps.
             try:
-                fetch.follow(self._inner)
+                fetch.follow(self._replay_optimizer)
             except OSError, ValueError:
                 self._close_fetch()
             finally:
-                uncounted.discard(self._inner)
+                uncounted.discard(self._replay_optimizer)
             self._stats["steps_taken"] = fetch.steps
 
     def _close_fetch(self) -> None:
@@ -317,7 +319,7 @@ class Handover:
         return Image(*self._state.split(states | dict.fromkeys(private, _PRIVATE), size))
 
     def _objects(self) -> dict[str, Any]:
-        """Returns all objects whose state a newcomer gets: the Handover's own, and those that followers add."""
+        """Returns all objects whose state a newcomer gets: the Handover's own, and each Follower.extra_state()."""
         return self._state | {
             f"{name} in {key}": stateful
             for key, follower in self._lineage.followers.items()
@@ -326,7 +328,10 @@ class Handover:
         }
 
     def _apply_membership_change(self, step: int, begin: float) -> int:
-        """Moves all followers to the present members, and gives newcomers the state. Collective."""
+        """Switches all objects that track the membership to the current members, and sends newcomers the state.
+
+        Collective. Returns the members' step.
+        """
         recovery = recovery_of(self._comm)
         before = set(self._members)
         self._members, (step, plans) = recovery.run(lambda: (recovery.comm.members, self._prepare(recovery.comm, step)))
@@ -334,7 +339,7 @@ class Handover:
         # Only here is it certain that all survivors have the same plans, and that no others will follow instead.
         for follower, plan in plans:
             follower.commit(plan)
-        self._moving = False
+        self._is_join_pending = False
         self._close_source()
         self._close_fetch()
         self._stats["seconds"] = time.monotonic() - begin
@@ -343,24 +348,27 @@ class Handover:
         return step
 
     def _prepare(self, comm: Communicator, step: int) -> tuple[int, list[tuple[Follower, Any]]]:
-        """Runs the part of _apply_membership_change() that is retried after a loss. Returns the members' step, and each
-        follower with its plan."""
-        has_state, moving = comm.allgather(np.array([bool(self._members), self._moving])).reshape(-1, 2).T
+        """Runs the part of _apply_membership_change() that is retried if a rank is lost.
+
+        Returns the members' step, and each Follower with the plan that its prepare() has returned for commit().
+        """
+        has_state, moving = comm.allgather(np.array([bool(self._members), self._is_join_pending])).reshape(-1, 2).T
         members = np.flatnonzero(has_state).tolist()
         if not members:
             raise Error("Handover: all ranks that had the state are lost; restart from a snapshot")
         change = Change(comm, members[0], is_join=bool(moving.any() or not has_state.all()))
         followers = self._ordered_followers(comm)
         if change.is_join:
-            self._moving = True
+            self._is_join_pending = True
             self._replay()
         plans = [(follower, follower.prepare(change)) for follower in followers]
         return self._transfer(comm, step, members) if change.is_join else step, plans
 
     def _ordered_followers(self, comm: Communicator) -> list[Follower]:
-        """Returns all followers, in the same order on all ranks. Collective.
+        """Returns the objects to notify of a membership change, in the same order on all ranks. Collective.
 
-        Followers of the lineage that only some ranks have are removed from it, and handle changes by themselves.
+        A Follower that is registered with the communicator on only some ranks is unregistered, and handles changes by
+        itself.
         """
         own = dict(self._lineage.followers)
         shared = set(own).intersection(*comm.allgather_object(list(own)))
@@ -387,8 +395,11 @@ class Handover:
         return step
 
 
-class _Mover(Follower):
-    """Calls move(comm) of a program's object, if it has that method: at a join, and with `on_loss` at any change."""
+class _MoveAdapter(Follower):
+    """Adapts a user's object to the Follower interface, by calling its move(comm) if it has that method.
+
+    move() is called when ranks join, and with `on_loss` at every membership change.
+    """
 
     def __init__(self, owner: Any, on_loss: bool) -> None:
         self._owner, self._on_loss = owner, on_loss

@@ -1,4 +1,4 @@
-"""What the members tell each other in every Handover.grow()."""
+"""The status that the members all-reduce in every Handover.grow(): their step, and flags about pending joins."""
 
 from typing import NamedTuple
 

@@ -63,14 +63,17 @@ class StateFetch:
         return self._addresses[-1]
 
     def follow(self, optimizer: torch.optim.Optimizer) -> None:
-        """Replays the members' steps until there are no more. Also raises OSError if they have discarded their log."""
+        """Replays the members' logged steps on `optimizer` until it has caught up with them.
+
+        Raises OSError if the members have discarded their log.
+        """
         self._connections = self._connections or [
             self._connect(address, _STEP_IDLE_TIMEOUT) for address in self._addresses
         ]
-        while self._take_step(optimizer):
+        while self._replay_step(optimizer):
             self.steps += 1
 
-    def _take_step(self, optimizer: torch.optim.Optimizer) -> bool:
+    def _replay_step(self, optimizer: torch.optim.Optimizer) -> bool:
         """Replays the next step. Returns False if not all members have taken it yet."""
         for connection in self._connections:
             connection.request("step", b"%d" % self.steps, _STEP_IDLE_TIMEOUT)

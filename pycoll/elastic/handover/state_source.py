@@ -1,4 +1,4 @@
-"""Serves newcomers while training goes on: a copy of the state at one step, and the steps since.
+"""Serves newcomers while training continues: a copy of the state at one step, and the steps since.
 
 Newcomers call the "state" service of each member (control/requests.py). docs/internals/wire.md describes the replies.
 """
@@ -50,7 +50,8 @@ class StateSource:
     """One member's server of the state. It listens at `address`, and has a thread for each newcomer.
 
     image: the state, which is copied. optimizer: the only one that changes the common tensors, if there is one. steps:
-    that optimizer's log. members: those that have a source each. join_server: supplies the host and the key.
+    that optimizer's log. members: the member numbers of all ranks that serve this state. join_server: supplies the host
+    and the key.
     """
 
     def __init__(

@@ -79,8 +79,8 @@ class StepLog:
 def pack(gradient: torch.Tensor) -> np.ndarray:
     """Returns a copy of a flat tensor as uint8[bytes]. If most elements are zero, as after top-k, the copy is sparse
     and shorter than the tensor: it holds the positions and bits of the nonzero elements."""
-    words = _words(gradient.cpu().contiguous())
-    nonzero, entry = words != 0, _entry(words)
+    words = _as_unsigned(gradient.cpu().contiguous())
+    nonzero, entry = words != 0, _sparse_entry_dtype(words)
     if 2 * np.count_nonzero(nonzero) * entry.itemsize >= words.nbytes:
         return words.copy().view(np.uint8)
     positions = np.flatnonzero(nonzero)
@@ -90,21 +90,21 @@ def pack(gradient: torch.Tensor) -> np.ndarray:
 
 
 def unpack(packed: np.ndarray, gradient: torch.Tensor) -> None:
-    """Fills a flat tensor in host memory with what pack() was given."""
-    words = _words(gradient)
+    """Fills a flat tensor in host memory with the values that pack() has encoded in `packed`."""
+    words = _as_unsigned(gradient)
     if packed.nbytes == words.nbytes:
         words[:] = packed.view(words.dtype)
     else:
-        entries = packed.view(_entry(words))
+        entries = packed.view(_sparse_entry_dtype(words))
         words[:] = 0
         words[entries["position"]] = entries["word"]
 
 
-def _words(tensor: torch.Tensor) -> np.ndarray:
+def _as_unsigned(tensor: torch.Tensor) -> np.ndarray:
     return bytes_of(tensor).view(f"u{min(tensor.itemsize, 8)}")
 
 
-def _entry(words: np.ndarray) -> np.dtype:
+def _sparse_entry_dtype(words: np.ndarray) -> np.dtype:
     return np.dtype([("position", np.min_scalar_type(len(words))), ("word", words.dtype)])
 
 

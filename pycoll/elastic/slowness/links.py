@@ -1,4 +1,4 @@
-"""Measures links between ranks in rounds, as in a tournament: in each, every rank has one partner or none."""
+"""Measures the links between ranks in the rounds of a round-robin tournament: one partner per rank at most."""
 
 from collections.abc import Iterable, Iterator
 from itertools import zip_longest

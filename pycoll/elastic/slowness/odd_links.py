@@ -15,8 +15,10 @@ LATE = 3.0  # A latency is reported if it exceeds this many times the median.
 
 
 class OddLink(NamedTuple):
-    """An outlier among links: a sentence that names it with the evidence, and the pairs of ranks that it was seen
-    on."""
+    """A link or a rank whose measurements are outliers.
+
+    sentence: the message that names it, with the figures. pairs: the pairs of ranks between which it was measured.
+    """
 
     sentence: str
     pairs: frozenset[Pair]
@@ -74,9 +76,9 @@ def odd_links(links: Collection[Link], factor: float, name: Callable[[int], str]
 
 
 def slow_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """Returns the ranks that send or receive at less than `factor` of the others' rate, then single slow directions.
+    """Finds slow senders and receivers, and then the directions of other links that are slow.
 
-    name: returns the name of a rank, or of its host.
+    Slow means less than `factor` of the others' rate. name: returns the name of a rank, or of its host.
     """
     found, rates = [], rates_of(links)
     # A rank is rated by its best link, so one slow link does not blame a rank, and a slow rank does not blame its
@@ -108,10 +110,11 @@ def _best_by_end(speeds: Mapping[Pair, float], end: int) -> dict[int, float]:
 def _slow_ends(
     ends: Mapping[int, float], opposite: Mapping[int, float], factor: float
 ) -> dict[int, tuple[float, float]]:
-    """Returns the slow senders given the receivers, or the reverse, each with its rate and the rate that others reach.
+    """Returns the slow senders, or the slow receivers, each with its rate and the reference rate of the other ranks.
 
-    A sender is slow only if others receive faster from somebody else, since a link is as slow as its slower end. A
-    quarter of them must do so: then most hosts may be slow, but one fast pair in a cluster accuses nobody.
+    ends, opposite: each rank's best rate as a sender and as a receiver, or the reverse. A link is as slow as its slower
+    end, so a sender is slow only if the other ranks receive faster from another sender. A quarter of them must do so.
+    This finds slow hosts even if they are the majority, yet one fast pair does not make all others count as slow.
     """
     if len(ends) < 3:  # One link cannot be told from its ends.
         return {}

@@ -30,14 +30,14 @@ class Usual:
 def usual_speed(speeds: Collection[float]) -> Usual:
     """Returns the median and spread of speeds. It takes the high median, so that the slower of two ranks is an outlier,
     and so is a slow half."""
-    return _usual(statistics.median_high(speeds), speeds)
+    return _with_spread(statistics.median_high(speeds), speeds)
 
 
 def usual_seconds(seconds: Collection[float]) -> Usual:
-    return _usual(statistics.median_low(seconds), seconds)
+    return _with_spread(statistics.median_low(seconds), seconds)
 
 
-def _usual(middle: float, values: Collection[float]) -> Usual:
+def _with_spread(middle: float, values: Collection[float]) -> Usual:
     return Usual(middle, max(statistics.median_low(abs(value - middle) for value in values), NOISE * middle))
 
 

@@ -44,8 +44,10 @@ class Slowness(NamedTuple):
 
 
 class Verdict:
-    """A slow-or-not flag with hysteresis. It flips only after several windows in a row, and a minimum time,
-    disagree."""
+    """A slow-or-not flag with hysteresis.
+
+    It flips only after the opposite result was seen in several consecutive windows, and for a minimum time.
+    """
 
     def __init__(self) -> None:
         self.slow = False
@@ -82,10 +84,10 @@ class SlowRanks:
             matters = window.busy - usual.middle > MIN_EXCESS * step
             slow = matters and usual.is_above(window.busy, RECOVERED if verdict.slow else SLOW)
             if verdict.changes(slow, step * self._steps):
-                found.append(Slowness(rank, slow, self._sentence(rank, windows, usual)))
+                found.append(Slowness(rank, slow, self._describe_change(rank, windows, usual)))
         return found
 
-    def _sentence(self, rank: int, windows: Sequence[Window], usual: Usual) -> str:
+    def _describe_change(self, rank: int, windows: Sequence[Window], usual: Usual) -> str:
         busy, waiting = windows[rank].busy, windows[rank].waiting
         if not self._verdicts[rank].slow:
             return (
@@ -104,7 +106,7 @@ class SlowLinks:
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
-        self._before: deque[float] = deque(maxlen=HISTORY)
+        self._history: deque[float] = deque(maxlen=HISTORY)
         self._verdict = Verdict()
 
     def compare(self, windows: Sequence[Window]) -> Slowness | None:
@@ -112,14 +114,14 @@ class SlowLinks:
         the shortest wait is the time of communication."""
         taken = min(window.waiting for window in windows)
         step = max(window.busy + window.waiting for window in windows)
-        if len(self._before) < MIN_HISTORY:
-            self._before.append(taken)
+        if len(self._history) < MIN_HISTORY:
+            self._history.append(taken)
             return None
-        usual = usual_seconds(self._before)
+        usual = usual_seconds(self._history)
         matters = taken - usual.middle > MIN_EXCESS * step
         slow = matters and usual.is_above(taken, RECOVERED_LINKS if self._verdict.slow else SLOW_LINKS)
         if not slow:  # Otherwise slow links would become the baseline.
-            self._before.append(taken)
+            self._history.append(taken)
         if not self._verdict.changes(slow, step * self._steps):
             return None
         evidence = f"{_ms(taken)} per step, the median before was {_ms(usual.middle)} (MAD {_ms(usual.spread)})"

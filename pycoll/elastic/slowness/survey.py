@@ -18,9 +18,10 @@ Judge = Callable[[Collection[Link]], list[OddLink]]
 
 
 def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: Judge) -> tuple[list[Link], list[str]]:
-    """Returns each link's best figures and sentences on the outliers, the same on all ranks. Collective.
+    """Measures all links, and returns each link's best measurements and a message for each outlier. Collective.
 
-    Outliers are measured again, for longer, until a result repeats. seconds: the approximate time of the first round.
+    The result is the same on all ranks. Outliers are measured again, for longer, until a result repeats. seconds: the
+    approximate time of the first round.
     """
     best: dict[Pair, Link] = {}
     repeated: set[Pair] = set()

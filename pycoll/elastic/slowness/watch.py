@@ -1,4 +1,4 @@
-"""Names a rank that has become slow, or a link, while training goes on."""
+"""Detects and reports ranks and links that become slow during training."""
 
 import statistics
 import time
@@ -81,7 +81,7 @@ class SlownessWatch:
             facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
             parameters = [] if optimizer is None else _watched_parameters(optimizer)
             # The optimizer, if it survives lost ranks: the watch then follows its communicator.
-            self._continuing = optimizer if _continues(optimizer) else None
+            self._continuing = optimizer if _survives_lost_ranks(optimizer) else None
             if on_slow == "evict" and not self._continuing:
                 raise InvalidArgument(
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\""
@@ -91,47 +91,47 @@ class SlownessWatch:
         self._busy: list[float] = []  # seconds, by step of this window
         self._waits: list[float] = []
         self._waited_seconds = 0.0  # in this step
-        self._begin: float | None = None  # of this step; None before the first one
-        self._arrived: float | None = None  # when the last gradient came
-        self._first: Any = None  # The parameter that got this step's first gradient.
-        self._journal, self._blocked = journal(), 0
+        self._step_began_at: float | None = None  # of this step; None before the first one
+        self._last_gradient_at: float | None = None  # when the last gradient came
+        self._first_parameter: Any = None  # The parameter that got this step's first gradient.
+        self._journal, self._blocked_ns = journal(), 0
         self._handles = [p.register_post_accumulate_grad_hook(self._on_gradient) for p in parameters]
         if optimizer is not None:
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
 
     def _reset_for(self, comm: Communicator) -> None:
-        """Compares these ranks from now on, over a communicator that nobody else uses."""
+        """Restarts the comparison for the ranks of `comm`, which must be a communicator that only this watch uses."""
         self._comm, self._members = comm, comm.members
         self._hosts = comm.hosts
         names = [f"rank {comm.world_rank(rank)} on host {host}" for rank, host in enumerate(self._hosts)]
         self._ranks, self._links = SlowRanks(names, self._steps), SlowLinks(self._steps)
         firsts = [rank for rank, host in enumerate(self._hosts) if host not in self._hosts[:rank]]
         self._rounds = list(tournament(firsts))  # none on a single host
-        self._before = self._measure()
+        self._baseline_links = self._measure()
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
-        self._waited_seconds += self._take_blocked()
+        self._waited_seconds += self._new_blocked_seconds()
         begin = time.perf_counter()
         try:
             yield
         finally:
             self._waited_seconds += time.perf_counter() - begin
-            self._take_blocked()
+            self._new_blocked_seconds()
 
     def step(self) -> None:
         """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
-        self._waited_seconds += self._take_blocked()
+        self._waited_seconds += self._new_blocked_seconds()
         now = time.perf_counter()
-        if self._begin is not None:  # The time before the first call is not a step.
-            self._busy.append(max(now - self._begin - self._waited_seconds, _LEAST_BUSY))
+        if self._step_began_at is not None:  # The time before the first call is not a step.
+            self._busy.append(max(now - self._step_began_at - self._waited_seconds, _LEAST_BUSY))
             self._waits.append(self._waited_seconds)
         if len(self._busy) == self._steps or self._has_newcomers():
             self._compare_or_regroup()
-            self._take_blocked()
+            self._new_blocked_seconds()
             now = time.perf_counter()
-        self._begin, self._waited_seconds = now, 0.0
+        self._step_began_at, self._waited_seconds = now, 0.0
 
     def close(self) -> None:
         """Stops monitoring. Idempotent; collective in the same way as closing a communicator."""
@@ -142,24 +142,24 @@ class SlownessWatch:
 
     # Inside.
 
-    def _take_blocked(self) -> float:
+    def _new_blocked_seconds(self) -> float:
         """Returns the seconds that this rank was blocked in pycoll's operations since the last call."""
-        before, self._blocked = self._blocked, self._journal.sums()["exposed"]
-        return (self._blocked - before) / 1e9
+        before, self._blocked_ns = self._blocked_ns, self._journal.sums()["exposed"]
+        return (self._blocked_ns - before) / 1e9
 
     def _on_gradient(self, parameter: Any) -> None:
-        if self._first is None or parameter is self._first:  # A backward pass begins.
-            self._first = parameter
-            self._waited_seconds += self._take_blocked()
-        self._arrived = time.perf_counter()
+        if self._first_parameter is None or parameter is self._first_parameter:  # A backward pass begins.
+            self._first_parameter = parameter
+            self._waited_seconds += self._new_blocked_seconds()
+        self._last_gradient_at = time.perf_counter()
 
     def _on_step(self, *_: object) -> None:
         """Ends the step from the optimizer's pre-hook, when gradients have been averaged and so all ranks have
         arrived."""
-        if self._arrived is not None:
-            self._waited_seconds += time.perf_counter() - self._arrived
-            self._arrived = self._first = None
-            self._take_blocked()
+        if self._last_gradient_at is not None:
+            self._waited_seconds += time.perf_counter() - self._last_gradient_at
+            self._last_gradient_at = self._first_parameter = None
+            self._new_blocked_seconds()
         self.step()
 
     def _has_newcomers(self) -> bool:
@@ -168,8 +168,10 @@ class SlownessWatch:
         return not set(comm.members) <= set(self._members)
 
     def _compare_or_regroup(self) -> None:
-        """Ends a window, and follows any change of members. The optimizer ensures that all ranks have the same
-        communicator at this point."""
+        """Ends a window of steps: switches to a new communicator if the members have changed, and compares the ranks.
+
+        The optimizer ensures that all ranks have the same communicator at this point.
+        """
         if not self._continuing:
             self._compare()
             return
@@ -203,7 +205,7 @@ class SlownessWatch:
             )
         changed = self._ranks.compare(windows)
         if self._rounds and (links := self._links.compare(windows)):
-            blamed = self._degraded() if links.slow else []
+            blamed = self._find_degraded_links() if links.slow else []
             if links.slow and not blamed:
                 self._links = SlowLinks(self._steps)  # The current time of communication becomes the baseline.
             else:
@@ -218,8 +220,8 @@ class SlownessWatch:
                 announce(follower_of(self._continuing).comm(), eviction)
                 raise eviction
 
-    def _degraded(self) -> list[str]:
-        """Returns sentences on the links that have less bandwidth than at the beginning. Collective.
+    def _find_degraded_links(self) -> list[str]:
+        """Returns a message for each link that has less bandwidth than at the beginning. Collective.
 
         The list is empty if communication is slow for another reason, such as ranks sharing a core, or longer messages.
         """
@@ -228,7 +230,7 @@ class SlownessWatch:
         for _ in range(2):  # the better one counts, since others may use the network, too
             now = self._measure()
             best = [old.best(new) for old, new in zip(best or now, now, strict=True)]
-            found = degraded_links(self._before, best, SLOW, lambda rank: f"host {self._hosts[rank]}")
+            found = degraded_links(self._baseline_links, best, SLOW, lambda rank: f"host {self._hosts[rank]}")
             if not found:
                 break
         return found
@@ -239,7 +241,7 @@ class SlownessWatch:
         )
 
 
-def _continues(optimizer: Any) -> bool:
+def _survives_lost_ranks(optimizer: Any) -> bool:
     """Whether the optimizer averages gradients in every step, and survives lost ranks."""
     if not getattr(optimizer, "goes_on", False):
         return False

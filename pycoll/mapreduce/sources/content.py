@@ -18,10 +18,11 @@ _LONE_CR = re.compile(rb"\r(?!\n)")
 
 @dataclass(frozen=True)
 class Content:
-    """The text of a file from its first byte on. file: its bytes in `encoding`, where lines end with the byte 10.
+    """An open text file, positioned at its first byte, and its encoding.
 
-    stored: the encoding on disk, which differs for UTF-16 and the like. divisible: a reader that begins in the middle
-    of the file, and so has not seen its head, reads it rightly.
+    file: the text as bytes in `encoding`, with lines that end in LF. stored: the encoding on disk, which differs from
+    `encoding` for a transcoded file, such as one in UTF-16. divisible: whether the file can be split, because a reader
+    that starts in the middle decodes it correctly.
     """
 
     file: io.BufferedReader
@@ -75,7 +76,7 @@ def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
     if found in ("utf-16", "utf-32"):
         return found
     if what := files.binary_format(head):
-        raise InvalidArgument(f"{kind}: {url} is {what}, wanted text{_advice(url, what)}")
+        raise InvalidArgument(f"{kind}: {url} is {what}, wanted text{_error_hint(url, what)}")
     if codecs.lookup(named).name in ("utf-16", "utf-32"):  # These names leave the byte order to a mark.
         return f"{codecs.lookup(named).name}-le" if found == "utf-8" else found
     if not is_utf8(named):
@@ -87,7 +88,7 @@ def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
     return named
 
 
-def _advice(url: str, what: str) -> str:
+def _error_hint(url: str, what: str) -> str:
     if archive := re.match("a (tar|zip) archive", what):
         return f"; to read the files in it, name them: {archive[1]}://**::{url}"
     if what.startswith("compressed"):
@@ -127,13 +128,13 @@ def _reader(pieces: Iterator[bytes]) -> io.BufferedReader:
 
 class _IteratorStream(io.RawIOBase):
     def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces, self._left = filter(None, pieces), memoryview(b"")
+        self._pieces, self._unread = filter(None, pieces), memoryview(b"")
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, to: Any) -> int:
-        self._left = self._left or memoryview(next(self._pieces, b""))
-        count = min(len(to), len(self._left))
-        to[:count], self._left = self._left[:count], self._left[count:]
+        self._unread = self._unread or memoryview(next(self._pieces, b""))
+        count = min(len(to), len(self._unread))
+        to[:count], self._unread = self._unread[:count], self._unread[count:]
         return count

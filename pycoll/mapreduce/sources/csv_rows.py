@@ -24,12 +24,12 @@ class Rows:
     """
 
     def __init__(self, url: str, file: io.TextIOWrapper, most: int, options: dict[str, Any]) -> None:
-        self._url, self._file, self._most, self._options = url, file, most, dict(options)
+        self._url, self._file, self._max_characters, self._options = url, file, most, dict(options)
         self._lines_read = 0  # lines taken from the file
         self._line = 1  # the line on which the current row begins; a quoted field may span lines
         self._text: list[str] = []  # the lines of that row
         self._first_row = True  # below the header
-        self._guessed = self._doubtful_quotes = False
+        self._is_delimiter_guessed = self._doubtful_quotes = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
         try:
@@ -47,9 +47,9 @@ class Rows:
             ) from None
 
     def _lines(self) -> Iterator[str]:
-        while line := self._file.readline(self._most + 1):
+        while line := self._file.readline(self._max_characters + 1):
             self._lines_read += 1
-            if len(line) > self._most:
+            if len(line) > self._max_characters:
                 raise self._too_long(self._lines_read)
             yield line
 
@@ -57,7 +57,7 @@ class Rows:
         characters = 0
         for line in lines:
             characters = len(line) + (characters if self._text else 0)
-            if characters > self._most:
+            if characters > self._max_characters:
                 raise self._too_long(self._line)
             self._text.append(line)
             yield line
@@ -78,7 +78,7 @@ class Rows:
                     break
                 sample.append(line)
             options["delimiter"] = self._delimiter(sample)
-            self._guessed = options["delimiter"] != ","
+            self._is_delimiter_guessed = options["delimiter"] != ","
         self._doubtful_quotes = options.get("delimiter") == "\t" and not {"quoting", "quotechar"} & set(options)
         return itertools.chain(sample, lines)
 
@@ -110,7 +110,7 @@ class Rows:
             elif any(map(str.strip, map(str, row))):
                 if names:
                     raise self._error(
-                        f"a row has {counted(len(row), 'field')}, wanted {len(names)}{self._advice(row, names)}"
+                        f"a row has {counted(len(row), 'field')}, wanted {len(names)}{self._error_hint(row, names)}"
                     )
                 names = self._header(row)
                 unnamed = [place for place, name in enumerate(names) if not name] if names.count("") > 1 else []
@@ -131,7 +131,7 @@ class Rows:
                 cause = f"column {place + 1} has a value, but no name, like others of the header"
                 raise self._error(cause + (_TITLE_HINT if self._first_row else ""))
 
-    def _advice(self, row: list[str], names: list[str]) -> str:
+    def _error_hint(self, row: list[str], names: list[str]) -> str:
         if len(row) < len(names):
             return ""
         if not self._options.get("skipinitialspace") and any(str(field).startswith(' "') for field in row):
@@ -151,13 +151,14 @@ class Rows:
 
     def _too_long(self, line: int) -> InvalidArgument:
         return InvalidArgument(
-            f"csv: {self._url}, line {line}: a row has more than {self._most} characters, which does not fit in memory="
+            f"csv: {self._url}, line {line}: a row has more than {self._max_characters} characters, "
+            "which does not fit in memory="
         )
 
     def _error(self, cause: str) -> InvalidArgument:
         if self._doubtful_quotes and any('"' in line for line in self._text):
             cause += "; if quotation marks are text in this file, pass quoting=csv.QUOTE_NONE"
-        elif self._guessed:
+        elif self._is_delimiter_guessed:
             cause += f"; if its delimiter is not {self._options['delimiter']!r}, name its delimiter="
         return InvalidArgument(f"csv: {self._url}, line {self._line}: {cause}")
 
@@ -172,8 +173,9 @@ def _without_trailing_separator(row: list[str], names: list[str]) -> list[str]:
 def find_delimiters(sample: list[str], options: dict[str, Any]) -> dict[str, int]:
     """Returns the delimiters that fit a sample of lines, each with its number of columns. options: for csv.reader.
 
-    One fits if it splits the first row and, unless that is alone, some other row alike. The comma comes last.
-    csv.Sniffer misses a delimiter that also ends the rows, and it and CleverCSV guess where several fit.
+    A delimiter fits if it splits the first row into several columns, and some other row, if there is any, into as many.
+    The comma comes last in the result. csv.Sniffer is not used because it misses a delimiter that also ends the rows;
+    both it and CleverCSV guess if several delimiters fit.
     """
     found = {}
     for delimiter in _DELIMITERS:

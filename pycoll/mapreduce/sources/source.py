@@ -87,11 +87,11 @@ def records(iterable: Iterable[Any]) -> Source:
 
 
 class Files:
-    """Files that URLs name, at any place that fsspec knows.
+    """A job's input files, on any file system that fsspec supports.
 
     Args:
-        urls: paths or URLs, of files, folders, or with * in them.
-        options: of the file systems, as fsspec takes them.
+        urls: paths or URLs of files or folders, or patterns with *.
+        options: fsspec's storage options for the file systems.
     """
 
     def __init__(self, urls: Urls, options: dict[str, Any] | None) -> None:

@@ -49,14 +49,14 @@ class _FieldLimit:
     """
 
     def __init__(self) -> None:
-        self._lock, self._readers, self._before = threading.Lock(), 0, 0
+        self._lock, self._readers, self._original_limit = threading.Lock(), 0, 0
 
     @contextlib.contextmanager
     def at_least(self, characters: int) -> Iterator[None]:
         with self._lock:
             limit = standard.field_size_limit()
             if not self._readers:
-                self._before = limit
+                self._original_limit = limit
             self._readers += 1
             standard.field_size_limit(max(limit, characters))
         try:
@@ -65,7 +65,7 @@ class _FieldLimit:
             with self._lock:
                 self._readers -= 1
                 if not self._readers:
-                    standard.field_size_limit(self._before)
+                    standard.field_size_limit(self._original_limit)
 
 
 _field_limit = _FieldLimit()
