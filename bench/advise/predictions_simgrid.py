@@ -8,6 +8,7 @@ and shares the links among the flows by its own model. The exit code is 1 if the
 
 The prediction does not hold where the order of concurrent messages matters: it sends them in turn, whereas SimGrid lets
 them finish together. Two cases show that, and there SimGrid must be slower by the time that sharing_delay() derives.
+The stored results are of SimGrid 3.32 and its model CM02.
 """
 
 import json

@@ -6,8 +6,38 @@
     python bench/run.py ordinary --settings 2x4-mpi,2x4-tcp    # two emulated hosts of four ranks, which need root
     python bench/run.py ordinary --show out/ordinary.json
 
-Inputs are written before each call, and every element of its output is checked after it. The status is 1 if a target
-is missed, a result is wrong or ranks fail. bench/results/README.md describes the method.
+`make bench` runs it, and writes out/ordinary.json and the heat map out/ordinary.png. Libraries that are not installed
+are skipped. The status is 1 if a target is missed, a result is wrong or ranks fail. everyday/plan.py has the settings,
+their sizes and their targets, which apply to each library and array type separately.
+
+Conditions. All processes share the first two available cores (taskset chooses others). With two ranks, each is bound to
+one core, but Gloo's threads may use both. Libraries have their defaults, except that MPI yields when ranks outnumber
+cores. Gloo always uses TCP. On two cores some of its short calls take milliseconds, so speedups over it vary widely.
+Between hosts, values have random mantissas and Gaussian exponents, and Open MPI uses shared memory within a host and
+Reduce_scatter in place of Reduce_scatter_block. A link passes a burst of 16 KiB at once, or of 1 MiB at 10 Gbit/s, so
+short calls time the work of all ranks on the shared cores, and not a network.
+
+Cells. A cell is one call, size and array type. The size is that of a rank's larger array, with at least one element per
+rank. Gloo is called through torch.distributed, on tensors of the same memory that are made beforehand. MPICH gets
+torch's tensors only if --arrays names them. MPI moves bfloat16 as 16-bit integers and cannot sum it, so those cells
+say "cannot". The root is rank 0, and allreduce and reduce are in place. sendrecv passes arrays around a ring, and
+send_recv is a round trip between two ranks. "mixed" runs broadcast, allgather, allreduce, alltoall, sendrecv and
+reduce_scatter back to back, on separate arrays.
+
+Timing. Each rank writes new input, passes the library's own barrier, makes the call, and checks every output element.
+Only the call is timed. Calls cycle through three pairs of arrays: one as NumPy or torch allocates it, and two at other
+page offsets. All libraries use the same processes and arrays. After one warm-up call, they alternate in blocks of 1 to
+60 calls, for 3 to 11 rounds in rotating order. A block of short calls starts with another warm-up call.
+
+A block's time is the mean call time of the slowest rank, and a library's time is the median of its blocks. The ratio is
+the other library's time divided by pycoll's. With --runs, a cell has the median of its ratios. A process cannot load
+two MPIs, so MPICH runs in a separate job, which measures pycoll again. The largest cells have only three calls, and
+"busy" depends on scheduling, so repeat a cell with --calls, --sizes and --seconds 1 before you rely on it.
+
+JSON: {"schema": "pycoll-ordinary/1", "environment", "settings" (seconds, cores, pycoll's tuning variables), "versions",
+"launches" (MPI's variables in each setting), "skipped", "failures", "results"}. For each library, a result has either
+"cannot", or "us" (the median), "least_us", "most_us", the numbers of "blocks" and timed "calls", and "wrong".
+results/readme/calls.json keeps only the medians, and whether a result was wrong.
 """
 
 import argparse

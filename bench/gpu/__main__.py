@@ -6,6 +6,23 @@
 Both files are rewritten after each result, so an interrupted run keeps what it measured. A step that lacks something,
 such as torch, is skipped. Assumptions that fail ("false beliefs") are listed first, and do not stop the run.
 The exit code is 1 if a step or an assumption fails. See docs/reference/gpu.md.
+
+Assumptions. Each experiment of beliefs/ runs in its own process. It blocks a stream with a kernel for at most 2 s, and
+waits 0.5 s for an event that should occur, or 0.2 s for one that should not.
+
+Kernels are timed with CUDA events, as the median of 15 runs after a warm-up, each with a flushed L2 cache. GB/s counts
+only the bytes that must be read and written. "Copy" is a device-to-device cudaMemcpyAsync, counting both directions.
+Results are checked against the CPU's or against known values before anything is timed.
+
+Collectives are called back to back for 5 ms before their stream is synchronized. The time is the slowest rank's, as the
+median of 15 rounds in which the libraries alternate. pycoll computes means, which cannot overflow, and the others
+compute sums. mpi4py copies through pinned memory. For ranks that share a GPU, the HBM bound is the time to read and
+write all their arrays once at copy bandwidth. Without MPS, such ranks wait for each other on the host, and the times
+include that wait.
+
+JSON: {"schema": "pycoll-gpu/1", "environment", "settings", "steps" ("state", "why"), "beliefs" and "false_beliefs"
+("name", "says", "outcome", "seen", "setting"), "results"}. A result has a "value" in "unit", its "share" of the
+reference named by "of", the name of its "target" in targets.py, and "reached".
 """
 
 import argparse

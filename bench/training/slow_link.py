@@ -7,9 +7,19 @@ With --model, an ordinary DDP script fine-tunes all of a pretrained language mod
 PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, with torchft's Streaming
 DiLoCo, and on one host alone. The codec auto+delay stands for DistributedOptimizer(codec="auto", delay=1) in place of
 DDP, on the slowest link.
-A time is a method's steps to the dense loss, multiplied by its median step on that link after a warm-up. An existing
---json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or one machine from 100 Mbit/s on.
---curves times all steps anew, but takes a method's loss curve from an earlier result if its first losses agree.
+A time is a method's steps to the dense loss, interpolated between evaluations, multiplied by its median step on that
+link after a warm-up. An existing --json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or
+one machine from 100 Mbit/s on.
+
+A method's loss curve serves for all links, but "auto" has a curve for each choice of codecs. The fp16 hook and the
+global batch get the dense curve. --curves times all steps anew, but takes a method's loss curve from an earlier result
+if its first losses agree within 0.05 %.
+
+"auto" runs on each link. The other methods run on the fastest, and their link is slowed for one to three steps, or for
+two rounds of DiLoCo. Among the runs that the stored result repeats in turns, the hook has rank 16 at 100 Mbit/s.
+PowerSGD's hook gets a single bucket, because it stalls Gloo with more. DiLoCo has the settings of torchft's example,
+but rounds of 20 steps and the longest delay. It sends float32, because torchft quantizes only on GPUs.
+
 A second table has what the second machine gains in tokens a second, and where the time of a step goes. --gain measures
 only that, in a few minutes. Without --codecs, it adds gradient_as_bucket_view=True and DistributedOptimizer.
 
