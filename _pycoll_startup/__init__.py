@@ -1,1 +1,4 @@
-"""What torch and JAX load at their start. It lies outside pycoll, which they import only when it is used."""
+"""The modules that torch and JAX load at start-up.
+
+They are outside the pycoll package, so that pycoll itself is imported only when it is used.
+"""

@@ -8,7 +8,10 @@ if TYPE_CHECKING:
 
 
 def find_and_then(callback: Any, finder: Any, name: str, path: Any, target: Any) -> Any:
-    """Returns the spec that the finders after `finder` give, whose loader then ends with callback(module)."""
+    """Finds a module by the finders after `finder`, and makes its loader call callback(module) after the import.
+
+    Returns the module's spec, or None.
+    """
     later = (each for each in sys.meta_path[sys.meta_path.index(finder) + 1 :] if hasattr(each, "find_spec"))
     spec: Any = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)
     if execute := spec and getattr(spec.loader, "exec_module", None):

@@ -1,4 +1,4 @@
-"""How pycoll reaches a JAX program that does not import it. See docs/reference/keras.md.
+"""Start-up hooks that activate pycoll in a JAX program that does not import it. See docs/reference/keras.md.
 
 Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize() by an
 entry point. Neither imports anything until it is needed.
@@ -22,7 +22,7 @@ def watch() -> None:
 
 def initialize() -> None:
     """Replaces JAX's collectives if PYCOLL_REPLACE_JAX is set. JAX calls this just before it makes its backends."""
-    if _is_on():
+    if _is_replacement_enabled():
         try:
             from pycoll.jax.replace import replace_gloo
 
@@ -31,12 +31,12 @@ def initialize() -> None:
             sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {error}\n")
 
 
-def _is_on() -> bool:
+def _is_replacement_enabled() -> bool:
     return os.environ.get("PYCOLL_REPLACE_JAX", "").strip().lower() not in ("", "0", "false", "off", "no")
 
 
 class _Finder:
-    """Finds two of JAX's modules as the other finders do, and acts when they have been imported."""
+    """An import hook that runs a callback after `jaxlib` or `jax.distributed` has been imported."""
 
     library = ""  # The path that this process has put into MPITRAMPOLINE_LIB.
 
@@ -50,7 +50,7 @@ class _Finder:
     @classmethod
     def offer_library(cls, _jaxlib: Any) -> None:
         """Points MPITRAMPOLINE_LIB at pycoll's library, just before jaxlib loads its compiled code, which reads it."""
-        if _is_on() and "MPITRAMPOLINE_LIB" not in os.environ:
+        if _is_replacement_enabled() and "MPITRAMPOLINE_LIB" not in os.environ:
             try:
                 # Python loads it first: the trampoline would bind its symbols in another order, or exit on an error.
                 cls.library = __import__("pycoll._jax")._jax.__file__
@@ -76,7 +76,7 @@ class _Finder:
                 from pycoll.jax.places import completed
 
                 given = completed(given)
-            if not _is_on():
+            if not _is_replacement_enabled():
                 unbind()
                 if given.get("process_id") == 0 and wants_encryption():
                     sys.stderr.write("pycoll: JAX's own collectives are not encrypted; on CPUs, --replace-jax's are\n")

@@ -1,7 +1,7 @@
-"""Makes every process group that would be Gloo's one of pycoll's. See docs/reference/torch.md.
+"""Patches torch, so that process groups that would use Gloo use pycoll instead. See docs/reference/torch.md.
 
-The groups go on calling themselves "gloo", which torch and frameworks read as "tensors are on the CPU". pycoll is
-imported with the first such group, so a process that makes none does not pay for it.
+The groups still report their backend as "gloo", which torch and frameworks read as "tensors are on the CPU". pycoll is
+imported with the first such group, so a process that makes none does not pay for the import.
 """
 
 import functools
@@ -29,7 +29,10 @@ _allows_gloo = ContextVar("allows_gloo", default=False)
 
 
 class _Obstacle(NamedTuple):
-    """Why a group cannot be replaced. is_chosen: the program or its user has asked for this."""
+    """The reason why a process group must stay on Gloo, and the remedy.
+
+    is_chosen: the reason is a choice of the program or its user.
+    """
 
     reason: str
     remedy: str
@@ -50,7 +53,7 @@ def install(load_backend: Callable[[], object]) -> None:
 
         c10d._new_process_group_helper = make_replaced
     if c10d.is_gloo_available():
-        _watch_constructor(c10d.ProcessGroupGloo)
+        _patch_constructor(c10d.ProcessGroupGloo)
 
 
 def is_supported() -> bool:
@@ -61,26 +64,29 @@ def is_supported() -> bool:
 
 
 def refuse_earlier_groups() -> None:
-    """Raises InvalidArgument if a group is on Gloo. To be called in a secure job before install()."""
+    """Raises InvalidArgument if a Gloo process group exists already. A secure job calls this before install()."""
     if any("gloo" in config for config in getattr(c10d._world, "pg_backend_config", {}).values()):
         variable = secured_by()
         _refuse("Gloo", f"{variable} was set after torch was imported", f"set {variable} before Python starts")
 
 
 def report_groups() -> None:
-    """Makes rank 0 of each present or later Gloo group report its plaintext. Call it once, where Gloo stays."""
+    """Makes rank 0 of each existing or future Gloo group warn that its traffic is not encrypted.
+
+    Call it once, in a process that does not replace Gloo.
+    """
     if not c10d.is_gloo_available() or _gloo_has_tls():
         return
     line = f"the traffic of Gloo is not encrypted; {_VARIABLE}=1 encrypts it, and {_VARIABLE}=0 accepts plaintext"
     configs = getattr(c10d._world, "pg_backend_config", {})
     if any("gloo" in config and group.rank() == 0 for group, config in list(configs.items())):
-        _say(line)
+        _print_once(line)
     construct = c10d.ProcessGroupGloo.__init__
 
     def construct_and_report(self: Any, *given: Any, **named: Any) -> None:
         construct(self, *given, **named)
         if self.rank() == 0 and not keeps_gloo():
-            _say(line)
+            _print_once(line)
 
     c10d.ProcessGroupGloo.__init__ = construct_and_report
 
@@ -95,8 +101,8 @@ def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_bac
     if "gloo" not in backends.values() or _needs_torchs_group(others, call.arguments):
         _check_other_backends(asked, set(backends.values()), is_first=is_first)
         return _make_unchanged(make, call)
-    if obstacle := _obstacle(call.arguments) or _obstacle_to_loading(load_backend):
-        _stay_on_gloo(obstacle, is_first=is_first)
+    if obstacle := _find_obstacle(call.arguments) or _obstacle_to_loading(load_backend):
+        _check_gloo_fallback(obstacle, is_first=is_first)
         return _make_unchanged(make, call)
     # torch stops at the first backend that is a whole group, as pycoll's is, which then makes the others itself.
     mixed = [f"{device}:pycoll" for device, name in backends.items() if name == "gloo"]
@@ -108,8 +114,8 @@ def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_bac
         c10d._world.pg_map[group] = asked, store
         c10d._world.pg_backend_config[group] = str(config)
         world = c10d._world.default_pg
-        if is_first and _is_asked_for() and "gloo" not in c10d._world.pg_backend_config.get(world, ""):
-            _say(f"{_VARIABLE} is on: Gloo's process groups run over pycoll")
+        if is_first and _is_variable_set() and "gloo" not in c10d._world.pg_backend_config.get(world, ""):
+            _print_once(f"{_VARIABLE} is on: Gloo's process groups run over pycoll")
     return group, store
 
 
@@ -127,9 +133,10 @@ def _needs_torchs_group(others: set[str], arguments: dict[str, Any]) -> bool:
 
 
 def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> None:
-    """Reports the backends of a group that is not replaced.
+    """Checks the backends of a process group that pycoll does not replace, and warns of unencrypted ones.
 
-    A job that encrypts may use the backends that it names, and is told what they leave in plaintext.
+    A job that wants encryption may use the backends that the program has named. An unencrypted backend that torch has
+    chosen by default raises InvalidArgument, unless an MPI launcher started the job and the job is not secure.
     """
     plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
     if wants_encryption() and set(plain) - {"gloo"}:
@@ -139,13 +146,13 @@ def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> Non
             remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
             _refuse(backends, "torch chooses that for this machine's accelerator", remedy)
         if is_first:
-            _say(f'the traffic of {backends} is not encrypted; that of the backend "pycoll" would be')
+            _print_once(f'the traffic of {backends} is not encrypted; that of the backend "pycoll" would be')
     elif "gloo" in names:
         reason = f'it is "{asked}", whose other backend needs a group of torch\'s own class'
-        _stay_on_gloo(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
+        _check_gloo_fallback(_Obstacle(reason, 'new_group(backend="gloo") would run over pycoll'), is_first=is_first)
 
 
-def _obstacle(arguments: dict[str, Any]) -> _Obstacle | None:
+def _find_obstacle(arguments: dict[str, Any]) -> _Obstacle | None:
     if getattr(c10d, "_use_torchcomms_enabled", bool)():
         return _Obstacle("torchcomms creates it", "turn torchcomms off")
     if arguments.get("enable_reconfigure"):
@@ -173,7 +180,7 @@ def _unknown_torch() -> _Obstacle:
     return _Obstacle(reason, 'pass backend="pycoll"', is_chosen=False)
 
 
-def _watch_constructor(gloo: Any) -> None:
+def _patch_constructor(gloo: Any) -> None:
     construct = gloo.__init__
 
     def construct_if_allowed(self: Any, *given: Any, **named: Any) -> None:
@@ -182,22 +189,25 @@ def _watch_constructor(gloo: Any) -> None:
         module = sys._getframe(1).f_globals.get("__name__")
         direct = _Obstacle(f"{module} constructs a ProcessGroupGloo itself", "use init_process_group() or new_group()")
         rank = given[1] if len(given) > 1 else named.get("rank")
-        _stay_on_gloo(_unknown_torch() if module == c10d.__name__ else direct, is_first=rank == 0)
+        _check_gloo_fallback(_unknown_torch() if module == c10d.__name__ else direct, is_first=rank == 0)
         return construct(self, *given, **named)
 
     gloo.__init__ = construct_if_allowed
 
 
-def _stay_on_gloo(obstacle: _Obstacle, *, is_first: bool) -> None:
-    """Raises InvalidArgument in a secure job, and between hosts unless the user has chosen this."""
+def _check_gloo_fallback(obstacle: _Obstacle, *, is_first: bool) -> None:
+    """Checks that a process group may stay on Gloo, and tells the user why it does if that is unexpected.
+
+    Raises InvalidArgument in a secure job, and in a job that wants encryption unless `obstacle.is_chosen`.
+    """
     if secured_by():
         _refuse("Gloo", obstacle.reason, obstacle.remedy)
     if wants_encryption() and not obstacle.is_chosen:
         _refuse("Gloo", obstacle.reason, f"{obstacle.remedy}, or accept that with {_VARIABLE}=0")
     is_plaintext = wants_encryption() and not _gloo_has_tls()
-    if is_first and (_is_asked_for() or is_plaintext or not obstacle.is_chosen):
+    if is_first and (_is_variable_set() or is_plaintext or not obstacle.is_chosen):
         suffix = " without encryption" * is_plaintext
-        _say(f"a process group stays on Gloo{suffix}, since {obstacle.reason}; {obstacle.remedy}")
+        _print_once(f"a process group stays on Gloo{suffix}, since {obstacle.reason}; {obstacle.remedy}")
 
 
 def _gloo_has_tls() -> bool:
@@ -211,11 +221,11 @@ def _refuse(backend: str, reason: str, remedy: str) -> NoReturn:
     raise InvalidArgument(f"{backend} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
 
 
-def _is_asked_for() -> bool:
+def _is_variable_set() -> bool:
     return bool(os.environ.get(_VARIABLE, "").strip())
 
 
 @functools.cache
-def _say(sentence: str) -> None:
+def _print_once(sentence: str) -> None:
     """Writes a line to stderr once. It bypasses the logger, whose records frameworks filter."""
     sys.stderr.write(f"pycoll: {sentence}\n")

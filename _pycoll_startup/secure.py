@@ -1,4 +1,6 @@
-"""Keeps a secure job off Gloo where torch loads no entry points: before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0.
+"""An import hook that replaces Gloo in a secure job even if torch loads no entry points.
+
+torch loads none before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0.
 
 With PYCOLL_SECURE or PYCOLL_IDENTITY, pycoll_secure.pth calls watch() when Python starts.
 """

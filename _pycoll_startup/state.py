@@ -1,4 +1,4 @@
-"""State that the start-up modules and pycoll share. Neither side can hold it, or each would import the other."""
+"""State shared by the start-up modules and pycoll. It has its own module to avoid an import cycle between them."""
 
 import os
 from contextvars import ContextVar
@@ -36,7 +36,10 @@ def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:
 
 
 def secured_by(env: Mapping[str, str] = os.environ) -> str:
-    """Returns the variable that asks for a secure job, or "". An invalid value counts, so that init() refuses it."""
+    """Returns the name of the environment variable that asks for a secure job, or "".
+
+    A variable with an invalid value is returned too, so that init() reports the error.
+    """
     if _normalized_value("PYCOLL_IDENTITY", env):
         return "PYCOLL_IDENTITY"
     return "" if _normalized_value("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
@@ -48,7 +51,11 @@ def allows_plaintext(env: Mapping[str, str] = os.environ) -> bool:
 
 
 def wants_encryption() -> bool:
-    """Returns whether the job is secure, or spans hosts by the launcher's variables and has not opted out."""
+    """Returns whether traffic should be encrypted.
+
+    It should in a secure job, and in a job that spans hosts according to the launcher's variables, unless the user has
+    opted out.
+    """
     env = os.environ
     size = env.get("WORLD_SIZE", "1")
     is_loopback = env.get("MASTER_ADDR", "localhost").startswith(("localhost", "127.", "::1"))
@@ -61,7 +68,7 @@ def _normalized_value(name: str, env: Mapping[str, str] = os.environ) -> str:
 
 
 def unbind() -> None:
-    """Undoes the default binding of `pycoll run`, since Gloo's threads are much slower on a share of the cores."""
+    """Undoes the default CPU binding of `pycoll run`, since Gloo's threads are much slower on a subset of the cores."""
     if mask := int(os.environ.get("PYCOLL_RUN_CPUS", "0"), 16):
         from contextlib import suppress
 

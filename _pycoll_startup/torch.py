@@ -17,7 +17,7 @@ _is_encrypted = False  # whether pycoll.init() has made a world that uses TLS
 
 
 @contextmanager
-def _lazily() -> Iterator[None]:
+def _lazy_imports() -> Iterator[None]:
     token = imports_lazily.set(True)
     try:
         yield
@@ -26,8 +26,10 @@ def _lazily() -> Iterator[None]:
 
 
 class _Plugins(dict[str, Any]):
-    """torch's table of third-party backends. torch gives a "cpu:gloo" group its default backend only while keys() is
-    empty, so pycoll's entry must not show there."""
+    """A replacement for torch's table of third-party backends, whose keys() hides pycoll's entry.
+
+    torch gives a "cpu:gloo" group its default backend only while keys() is empty.
+    """
 
     def keys(self) -> Any:
         return {name: None for name in self if name != "PYCOLL"}.keys()
@@ -44,7 +46,7 @@ def register() -> None:
         dist.Backend._plugins = _Plugins(dist.Backend._plugins)
         dist.Backend.register_backend("pycoll", _create, extended_api=True, devices=["cpu", "cuda"])
         with suppress(RuntimeError):  # Another package has the scheme.
-            dist.register_rendezvous_handler("mpi", _meet_by_mpi)
+            dist.register_rendezvous_handler("mpi", _mpi_rendezvous)
     if gloo_replaced_by():
         replace_gloo()
     if _is_encrypted:
@@ -57,7 +59,7 @@ def register() -> None:
 
 @functools.cache
 def replace_gloo() -> None:
-    """Patches torch, so that each new process group asks gloo_replaced_by()."""
+    """Patches torch, so that new Gloo process groups use pycoll whenever gloo_replaced_by() is not empty."""
     import torch.distributed as dist
 
     if dist.is_available():
@@ -92,7 +94,7 @@ def _report_gloo() -> None:
 
 
 @functools.cache
-@_lazily()
+@_lazy_imports()
 def _apply_codec_variable() -> None:
     @functools.cache
     def load(module: str) -> Any:
@@ -114,13 +116,16 @@ def _apply_codec_variable() -> None:
 
 @functools.cache
 def _refuse_ddp(setting: str) -> None:
-    """Makes DistributedDataParallel raise for a removed setting, since a script may never call pycoll."""
+    """Makes DistributedDataParallel raise InvalidArgument while the obsolete environment variable `setting` is on.
+
+    A script may never call pycoll, so no other code would report the variable.
+    """
     from torch.nn.parallel import DistributedDataParallel
 
     def checked(method: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(method)
         def call(*args: Any, **kwargs: Any) -> None:
-            with _lazily():
+            with _lazy_imports():
                 from pycoll.errors import InvalidArgument
                 from pycoll.runtime.environment.settings import refusal_of
 
@@ -138,15 +143,15 @@ def _create(options: Any, backend_options: Any = None) -> Any:
     return _load_backend().create(options, backend_options)
 
 
-@_lazily()
+@_lazy_imports()
 def _load_backend() -> Any:
     from pycoll.torch import backend
 
     return backend
 
 
-@_lazily()
-def _meet_by_mpi(url: str, **settings: Any) -> Iterator[Any]:
+@_lazy_imports()
+def _mpi_rendezvous(url: str, **settings: Any) -> Iterator[Any]:
     from pycoll.torch import rendezvous
 
     return rendezvous.meet_by_mpi(url, **settings)

@@ -50,7 +50,7 @@ class PartitionLost(Error):
 
 
 class TransportError(Error):
-    """Shared memory or MPI failed, or is not the requested transport."""
+    """A transport (shared memory, TCP or MPI) failed, or the requested transport is not available."""
 
 
 class DeviceError(Error):
@@ -59,7 +59,7 @@ class DeviceError(Error):
 
 @contextmanager
 def error_context(what: str, kinds: tuple[type[Error], ...] = (PeerFailed, Timeout)) -> Iterator[None]:
-    """Prefixes `what` to the messages of these errors when they leave the block. Their classes and attributes stay."""
+    """Prefixes `what` to the message of an error of `kinds` raised in the block, keeping its class and attributes."""
     try:
         yield
     except kinds as error:

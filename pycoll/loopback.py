@@ -1,4 +1,4 @@
-"""Ranks that are threads of one process: to try things out and to test, without a launcher."""
+"""Runs ranks as threads of one process, for experiments and tests without a launcher."""
 
 import sys
 import threading

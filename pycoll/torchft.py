@@ -1,4 +1,4 @@
-"""pycoll in torchft, whose Manager makes process groups anew when replicas come and go.
+"""A pycoll process group for torchft, whose Manager recreates process groups when replicas join or leave.
 
 manager = torchft.Manager(pg=pycoll.torchft.ProcessGroupPycoll(), ...)
 """
@@ -15,8 +15,10 @@ __all__ = ["ProcessGroupPycoll"]
 
 
 class ProcessGroupPycoll(ProcessGroupWrapper):
-    """A process group over pycoll that torchft configures. A replica that is lost is known to the others within
-    milliseconds: their operations raise PeerFailed, and errored() says so until the next configure().
+    """A pycoll process group that torchft configures.
+
+    The other replicas detect a lost one within milliseconds: their operations raise PeerFailed, and errored() returns
+    an error until the next configure().
 
     Args:
         timeout: limits the rendezvous, and every operation.

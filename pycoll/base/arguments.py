@@ -18,7 +18,7 @@ def check_whole(
         if least <= number and (most is None or number <= most):
             return number
     limits = f"of at least {least}" if most is None else f"from {least} to {most}"
-    raise _invalid(operation, what, got, f"a whole number {limits}", rank)
+    raise _invalid_argument(operation, what, got, f"a whole number {limits}", rank)
 
 
 def check_number(
@@ -41,7 +41,7 @@ def check_number(
     if not (inside and (most is None or got <= most) and (below is None or got < below)):
         limits = {"of at least": least, "above": above, "at most": most, "below": below}
         wanted = " and ".join(f"{word} {limit:g}" for word, limit in limits.items() if limit is not None)
-        raise _invalid(operation, what, got, f"a number {wanted}".rstrip(), rank)
+        raise _invalid_argument(operation, what, got, f"a number {wanted}".rstrip(), rank)
     return float(got)
 
 
@@ -50,22 +50,25 @@ def check_name(operation: str, what: str, got: Any, names: Iterable[str], *, ran
     known = list(names)
     if not isinstance(got, str) or got not in known:
         *others, last = known
-        raise _invalid(operation, what, got, f"{', '.join(others)} or {last}" if others else last, rank)
+        raise _invalid_argument(operation, what, got, f"{', '.join(others)} or {last}" if others else last, rank)
     return got
 
 
 def check_flag(operation: str, what: str, got: Any, *, rank: int | None = None) -> bool:
     """Checks that `got` is True or False, and not only truthy or falsy, and returns it."""
     if not isinstance(got, bool):
-        raise _invalid(operation, what, got, "True or False", rank)
+        raise _invalid_argument(operation, what, got, "True or False", rank)
     return got
 
 
 def wait_limit(seconds: float | None) -> float | None:
-    """Returns the timeout for sockets, locks, queues and futures: None if it is too long for them, as infinity is."""
+    """Converts seconds to a timeout for sockets, locks, queues and futures.
+
+    Returns None, which means no timeout, for infinity and other values that are too large for these.
+    """
     return None if seconds is None or seconds > _LONGEST_WAIT else seconds
 
 
-def _invalid(operation: str, what: str, got: Any, wanted: str, rank: int | None) -> InvalidArgument:
+def _invalid_argument(operation: str, what: str, got: Any, wanted: str, rank: int | None) -> InvalidArgument:
     where = "" if rank is None else f"on rank {rank} "
     return InvalidArgument(f"{operation}: {where}{what} is {got!r}, wanted {wanted}")

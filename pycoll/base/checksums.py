@@ -1,4 +1,4 @@
-"""Checksums that show accidental damage in JSON and in zip archives. They do not show forgeries."""
+"""Checksums that detect accidental damage in JSON files and zip archives, but not deliberate tampering."""
 
 import os
 import re
@@ -21,7 +21,7 @@ def with_checksum(text: str) -> str:
 
 
 def closed_with_checksum(parts: Iterable[str]) -> Iterator[str]:
-    """Yields the parts of a JSON object that lacks its closing brace, and then its checksum and that brace."""
+    """Yields the text `parts` of an unclosed JSON object, followed by a checksum entry and the closing brace."""
     crc = 0
     for part in parts:
         crc = zlib.crc32(part.encode(), crc)
@@ -30,9 +30,9 @@ def closed_with_checksum(parts: Iterable[str]) -> Iterator[str]:
 
 
 def take_checksum(text: str, value: Any) -> bool:
-    """Removes the checksum from `value`, which was parsed from `text`. False if the text has one that does not match.
+    """Removes the checksum entry from `value`, which was parsed from `text`, and returns whether it matches.
 
-    Files of releases up to 0.2.0 have none.
+    Returns True if the text has no checksum, as in files of releases up to 0.2.0.
     """
     if not isinstance(value, dict):
         return True
@@ -47,9 +47,10 @@ def take_checksum(text: str, value: Any) -> bool:
 
 
 def check_zip(stream: IO[bytes]) -> None:
-    """Reads a whole archive in constant memory, and rewinds it. Raises OSError, or ValueError that names the damage.
+    """Verifies a zip archive's directory and CRCs in constant memory, and rewinds the stream.
 
-    NumPy compares a member's CRC only if its damaged header still leads to its end, and torch.load compares none.
+    Raises OSError, or a ValueError that describes the damage. NumPy checks a member's CRC only if it reads the member
+    to its end, which a damaged header can prevent, and torch.load checks none.
     """
     import zipfile  # Importing it takes longer than a rank that reads no archive should wait.
 

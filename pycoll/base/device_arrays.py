@@ -19,7 +19,7 @@ def is_on_device(x: Any) -> bool:
 
 @functools.cache
 def has_kernels() -> bool:
-    """Returns whether pycoll was built with CUDA, without which collectives take no arrays on devices."""
+    """Returns whether pycoll was built with CUDA. If not, collectives do not accept arrays on GPUs."""
     try:
         from .. import _cuda  # noqa: F401
     except ImportError:
@@ -28,13 +28,16 @@ def has_kernels() -> bool:
 
 
 def torch_of(x: Any) -> Any:
-    """Returns the module torch if x is a tensor, else None. It never imports torch, which any tensor implies."""
+    """Returns the torch module if x is a torch tensor, else None. It never imports torch."""
     torch = sys.modules.get("torch")
     return torch if torch is not None and isinstance(x, torch.Tensor) else None
 
 
 def raise_version(x: Any) -> None:
-    """Tells autograd of a write that torch has not seen, if x is a tensor. Inference tensors have no version."""
+    """Increments a tensor's version counter, to tell autograd of a write that bypassed torch.
+
+    Does nothing for other arrays, or for inference tensors, which have no counter.
+    """
     torch = torch_of(x)
     if torch and not x.is_inference():
         torch.autograd.graph.increment_version(x)
@@ -42,9 +45,10 @@ def raise_version(x: Any) -> None:
 
 @contextmanager
 def versioned(x: Any, memory: Any = None) -> Iterator[None]:
-    """Gives a parameter a new version if its memory changes inside, so autograd refuses a graph of its former values.
+    """Increments x's version counter if x is a parameter or requires grad, and the `with` block changes its values.
 
-    Other tensors keep theirs, because scripts send running statistics between the forward and the backward pass.
+    Autograd then refuses a graph that saved the old values. Other tensors keep their version, because scripts send
+    running statistics between the forward and the backward pass. memory: the tensor to watch for changes, by default x.
     """
     torch, data = torch_of(x), x if memory is None else memory
     is_watched = torch and (x.requires_grad or isinstance(x, torch.nn.Parameter)) and not lacks_storage(data)
@@ -55,12 +59,15 @@ def versioned(x: Any, memory: Any = None) -> Iterator[None]:
 
 
 def is_sharded(x: Any) -> bool:
-    """True of torch's distributed tensors. Their modules are not imported for this."""
+    """Returns whether x is a DTensor or a ShardedTensor, without importing their modules."""
     return any(base.__name__ in ("DTensor", "ShardedTensor") for base in type(x).__mro__)
 
 
 def lacks_storage(x: Any) -> str:
-    """Returns an error clause if x is a torch tensor whose elements are not in memory of its own, else ""."""
+    """Returns part of an error message if x is a torch tensor without plain storage of its own, else "".
+
+    Examples are sharded, sparse and meta tensors, and tensors whose storage was freed.
+    """
     torch = torch_of(x)
     if torch is None:
         return ""
@@ -91,7 +98,7 @@ def lacks_storage(x: Any) -> str:
 
 
 def check_storage(operation: str, x: Any) -> None:
-    """Raises InvalidArgument for a tensor that lacks_storage(): to read it by its address would end the process."""
+    """Raises InvalidArgument for a tensor that lacks_storage(), since reading its memory would crash the process."""
     if why := lacks_storage(x):
         raise InvalidArgument(f"{operation}: got {why}")
 

@@ -1,4 +1,4 @@
-"""Reads text and JSON files as editors and other programs save them, within limits, and replaces files as a whole."""
+"""Reads text and JSON files in the common encodings, with limits on their size, and replaces files atomically."""
 
 import codecs
 import errno
@@ -52,7 +52,10 @@ _DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
 
 
 def encoding_of(head: bytes | bytearray) -> str:
-    """Returns a file's encoding, UTF-8, UTF-16 or UTF-32, by its first bytes. The codec removes a byte order mark."""
+    """Detects from a file's first bytes whether it is UTF-8, UTF-16 or UTF-32.
+
+    Returns the name of a Python codec that also removes any byte order mark.
+    """
     found = json.detect_encoding(head)
     # Without a mark, the byte order rests on one NUL byte, with which a log or a binary file may begin too.
     if found.endswith(("-le", "-be")) and not re.fullmatch("[\x01-\xff]+", head[:16].decode(found, "replace")):
@@ -128,7 +131,10 @@ def replacing(path: Path) -> Iterator[Path]:
 
 @contextmanager
 def folder_lock(folder: Path) -> Iterator[None]:
-    """Locks a folder for a short block that reads and replaces a file. Without a lock in time, it runs unlocked."""
+    """Holds a file lock on a folder during a short block that reads and replaces a file.
+
+    If the lock cannot be acquired within _LOCK_SECONDS, the block runs without it.
+    """
     with ExitStack() as stack:
         with suppress(OSError):
             stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY))
@@ -151,7 +157,10 @@ def sync(path: Path) -> None:
 
 
 def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
-    """Parses JSON with a limit on its depth. A ValueError's message continues a sentence whose subject is the text."""
+    """Parses JSON with a limit on its nesting depth.
+
+    Raises a ValueError whose message is meant to follow the file's name, as in "is not JSON: ...".
+    """
     if len(text) > depth and text.count("[") + text.count("{") > depth and _too_deep(text, depth):
         raise ValueError(f"nests arrays and objects more than {depth} deep, which is the limit")
     try:
@@ -221,5 +230,8 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
 
 
 def trimmed(secret: str) -> str:
-    """Strips a secret of its file's white space and byte order mark. A blank one is kept, so that its job has a key."""
+    """Strips white space and a byte order mark from a secret, as a file may add them.
+
+    A blank secret is returned unchanged, so that the job still has a key.
+    """
     return secret.strip(string.whitespace + "\ufeff\xa0") or secret

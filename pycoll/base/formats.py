@@ -10,21 +10,21 @@ _VERSION_KEY = "__version__"
 
 
 def check_version(operation: str, source: object, got: Any, newest: int, *, rank: int | None = None) -> int:
-    """Checks and returns the version `got` of `source`, a file or "the state dict". 1 to `newest` are valid.
+    """Returns the format version `got` after checking that it is a whole number from 1 to `newest`.
 
-    Raises InvalidArgument for one of a later release, and for anything that is no version.
+    Raises InvalidArgument otherwise. source: names the data in the message, such as a file or "the state dict".
     """
     if isinstance(got, bool) or not isinstance(got, int) or got < 1:
         raise damaged(operation, source, f"its version is {got!r}, wanted a whole number up to {newest}", rank=rank)
     if got > newest:
         cause = f"has version {got} and this release reads up to version {newest}: upgrade pycoll"
-        raise InvalidArgument(f"{operation}: {_where(rank)}{source} {cause}")
+        raise InvalidArgument(f"{operation}: {_rank_prefix(rank)}{source} {cause}")
     return got
 
 
 def damaged(operation: str, source: object, cause: str, *, rank: int | None = None) -> InvalidArgument:
-    """Returns the error for stored data that no release has written in this form."""
-    return InvalidArgument(f"{operation}: {_where(rank)}{source} is damaged: {cause}")
+    """Returns an InvalidArgument that says that the stored data `source` is damaged, and why."""
+    return InvalidArgument(f"{operation}: {_rank_prefix(rank)}{source} is damaged: {cause}")
 
 
 class Versioned:
@@ -63,5 +63,5 @@ def _fields(value: Any) -> tuple[dataclasses.Field[Any], ...]:
     return dataclasses.fields(value) if dataclasses.is_dataclass(value) else ()
 
 
-def _where(rank: int | None) -> str:
+def _rank_prefix(rank: int | None) -> str:
     return "" if rank is None else f"on rank {rank} "

@@ -1,9 +1,9 @@
-"""Imports that wait for their first use, where it is torch that imports pycoll.
+"""Lazy imports, which are used when torch, and not the program, imports pycoll.
 
 A program's own `import pycoll` loads the whole communicator, so that nothing is left to fail when it has forked or run
-out of descriptors. torch imports pycoll within init_process_group(), whose time counts, and needs much less of it.
-Even then, all that a collective of torch's, a failure, the monitor or the exit needs is loaded before the first group
-exists: only a call of pycoll's own API may import more. tests/base/test_lazy_imports.py checks that.
+out of descriptors. torch imports pycoll within init_process_group(), which should be fast, and needs only a small part
+of pycoll. Even then, all that a collective of torch's, a failure, the monitor or the exit needs is loaded before the
+first group exists: only a call of pycoll's own API may import more. tests/base/test_lazy_imports.py checks that.
 """
 
 import gc
@@ -23,7 +23,10 @@ def is_eager() -> bool:
 
 
 def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable[[str], Any]:
-    """Returns a `__getattr__` that imports a package's modules, and the names that it exports from them."""
+    """Returns a module-level `__getattr__` that imports a package's submodules and exported names on first use.
+
+    exports: the exported names, by the submodule that defines them.
+    """
     homes = {name: home for home, names in exports.items() for name in names}
 
     def attribute(name: str) -> Any:

@@ -1,7 +1,8 @@
-"""What pycoll logs: by the logger "pycoll", whose level PYCOLL_LOG sets.
+"""The logger "pycoll", whose level PYCOLL_LOG sets.
 
-A record is a line on stderr, of text or of JSON (PYCOLL_LOG_FORMAT), with rank and generation in front; unless the
-program has set up logging of its own, whose formats may use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
+By default a record is one line on stderr, as text or JSON (PYCOLL_LOG_FORMAT), that starts with the rank and the
+generation. If the program has configured logging itself, its handlers get the records instead, and their formats may
+use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
 """
 
 import json
@@ -51,7 +52,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def level_of_program() -> int:
-    """Returns the `stacklevel` at which the caller's warning names the first line outside pycoll."""
+    """Returns the `stacklevel` that makes the caller's warning point at the innermost frame outside pycoll."""
     level = 1
     frame: FrameType | None = sys._getframe(1)
     while frame and frame.f_globals.get("__name__", "").partition(".")[0] == "pycoll":

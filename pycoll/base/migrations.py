@@ -1,9 +1,9 @@
-"""Lifts what earlier releases stored to today's layout, so that no other module knows an old one.
+"""Converts data that earlier releases stored to the current layout, so that no other module handles old layouts.
 
 docs/stability.md lists the formats, and tests/released/ has samples of each release. `import pycoll` loads this module,
 so it imports nothing heavy.
 
-A function changes none of its arguments. It passes on what is newer or damaged, for the loader's checks to refuse.
+No function modifies its arguments. Data that is newer or damaged is passed through, for the loader to reject.
 """
 
 import importlib
@@ -30,10 +30,11 @@ def _without(state: State, *keys: str) -> dict[str, Any]:
 
 
 def lift_feedback(state: Any) -> Any:
-    """Returns a rank's residuals with version 3 of the entry "feedback".
+    """Upgrades a rank's saved error-feedback state, so that its entry "feedback" has version 3.
 
-    Up to 0.4.0 there is no such entry. Versions 1 and 2 name Elias's share of the residual, and 2 names lowrank's rule.
-    Residuals and factors mean the same under today's.
+    Releases up to 0.4.0 have no such entry. Versions 1 and 2 store the share of the residual that the Elias codec feeds
+    back, and version 2 also the low-rank codec's feedback rule. Both are dropped, since residuals and factors keep
+    their meaning under the current rules.
     """
     if not isinstance(state, Mapping) or not _is_before(entry := state.get("feedback", {}), 3):
         return state
@@ -41,20 +42,24 @@ def lift_feedback(state: Any) -> Any:
 
 
 def lift_hook(state: State) -> dict[str, Any]:
-    """Returns a rank's state of the DDP hook. The first ones have no buckets, and do not count passes apart."""
+    """Upgrades a rank's saved DDP hook state. The earliest versions lack the entries "buckets" and "passes"."""
     return {"buckets": [], "passes": state.get("step"), **state}
 
 
 def lift_fsdp(state: State) -> dict[str, Any]:
-    """Returns a rank's state of compress_fsdp. In version 3, and after resuming from it, replicas have no residuals."""
+    """Upgrades a rank's saved compress_fsdp state.
+
+    Replicas have no residuals in version 3, or in a state that was saved after resuming from version 3.
+    """
     empty: State = {"shards": {}, "shard_scales": {}, "shard_residuals": {}} if _is_before(state, 4) else {}
     return {**empty, **_without(state, "dense_replicas")}
 
 
 def lift_workers(states: Sequence[State], present: Collection[int], *, are_all: bool, averages: bool) -> list[State]:
-    """Returns the states of a parameter server's workers. Versions 1 and 2 name neither the workers nor the mode.
+    """Upgrades the saved states of a parameter server's workers. Versions 1 and 2 lack "workers" and "averages".
 
-    present, averages: of the loading run. are_all: every worker's state is there; else it counts as one of `present`.
+    present, averages: the workers and the mode of the run that loads the states. are_all: `states` includes every
+    worker's state; if not, the ranks in `present` are counted as workers too.
     """
     workers = sorted({state["rank"] for state in states}.union(() if are_all else present))
     return [{"workers": workers, "averages": averages, **state} for state in states]
@@ -64,9 +69,10 @@ def lift_workers(states: Sequence[State], present: Collection[int], *, are_all: 
 
 
 def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> State:
-    """Returns the entry "pycoll" of LocalSGD, DiLoCo or SparseLoCo, with the entries of version 4 and update rule 3.
+    """Upgrades the state dict entry "pycoll" of LocalSGD, DiLoCo or SparseLoCo to version 4 and update rule 3.
 
-    ranks: those of the loading optimizer's update rule. watches: the state of each of its fragments' EditWatch.
+    ranks: the number of ranks in the loading optimizer's update rule. watches: the state of the EditWatch of each of
+    that optimizer's fragments.
     """
     saved: Any = state.get("fragments")
     fits = isinstance(saved, (list, tuple)) and len(saved) == len(watches)
@@ -88,7 +94,7 @@ def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> Stat
 
 
 def _no_resets(watch: State) -> State:
-    """Returns a fragment's entry "resets" that has nothing replaced or frozen, and that fits any model."""
+    """Returns a default for a fragment's entry "resets": no parameter is replaced or frozen, and any model fits."""
     norms = watch["norms"].clone()
     norms[1] = math.inf  # The last step went so far that no difference from the sample is an edit.
     sets: State = {key: [] for key in ("replaced", "changed", "deferred", "frozen", "pinned", "stale")}
@@ -96,7 +102,10 @@ def _no_resets(watch: State) -> State:
 
 
 def lift_gossip_optimizer(state: dict[str, Any], parameters: int) -> dict[str, Any]:
-    """Returns a rank's state of a GossipOptimizer with so many parameters. Before version 4 it has no "resets"."""
+    """Upgrades a rank's saved GossipOptimizer state, which has no entry "resets" before version 4.
+
+    parameters: the number of the optimizer's parameters.
+    """
     if not _is_before(own := state.get("pycoll", ()), 4) or "gossip" not in own:
         return state
     resets = {"frozen": list(range(parameters)), "replaced": [], "watch": None}  # As right after an exchange.
@@ -107,12 +116,12 @@ def lift_gossip_optimizer(state: dict[str, Any], parameters: int) -> dict[str, A
 
 
 def lift_trainer(state: Any) -> Any:
-    """Returns a rank's file of a Trainer's checkpoint. Version 3 does not name the last evaluation."""
+    """Upgrades a rank's part of a Trainer checkpoint. Version 3 does not record the last evaluation."""
     return {"evaluation": [], **state} if _is_before(state, 4) else state
 
 
 def lift_batches(state: Any) -> Any:
-    """Returns the state of Batches. Before version 3 it has no samples of lost ranks."""
+    """Upgrades the saved state of a Batches object. Before version 3 it does not list the samples of lost ranks."""
     return {"again": [], **state} if _is_before(state, 3) else state
 
 
@@ -127,7 +136,10 @@ _PICKLED_MODULES = {
 
 
 class _PickledModules:
-    """Finds and loads _PICKLED_MODULES. Python asks it last, so other imports do not pay for it."""
+    """An import hook that maps the old module names in _PICKLED_MODULES to the current modules.
+
+    It is last in sys.meta_path, so it does not slow down other imports.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         return ModuleSpec(name, self) if name in _PICKLED_MODULES else None  # type: ignore[arg-type]
@@ -140,7 +152,7 @@ class _PickledModules:
 
 
 def serve_pickled_modules() -> None:
-    """Lets pickle import the modules that old pickles name."""
+    """Installs an import hook, so that old pickles can be loaded although their classes' modules have moved."""
     sys.meta_path.append(_PickledModules())
 
 
@@ -158,7 +170,7 @@ def lift_added_fields(fields: dict[str, Any], blank: object) -> dict[str, Any]:
 
 
 def lift_federation(state: State) -> dict[str, Any]:
-    """Returns the state of a federation, a deployed server or a party in today's layout. What is damaged stays so."""
+    """Upgrades the saved state of a federation, a deployed server or a party. Damaged entries are not repaired."""
     lifted = {"host": [], "wide": False, **state}
     for key in ("model", "of"):  # In version 1, all tensors of the arrays have travelled.
         if _is_before(state.get(key), 2):
@@ -176,10 +188,11 @@ def lift_federation(state: State) -> dict[str, Any]:
 
 
 def lift_keras_federation(state: dict[str, Any], model: Any, weights: list[Any], parameters: Any) -> dict[str, Any]:
-    """Returns the state with the weights that earlier releases left out.
+    """Upgrades a Keras federation's saved state by adding the weights that earlier releases did not store.
 
-    Up to 0.7.0 those were all that `buffers=` names, and in 0.6.0 also statistics of layers named like a frozen one.
-    weights: the model's variables that are exchanged. parameters: their values as a flat array, which fill the gaps.
+    Releases up to 0.7.0 omitted all weights that `buffers=` names, and 0.6.0 also the statistics of layers with the
+    same name as a frozen layer. weights: the model's variables that are exchanged. parameters: their current values as
+    a flat array, from which the missing values are copied.
     """
     import numpy as np
 

@@ -1,4 +1,4 @@
-"""Threads that work for a rank beside the program's own."""
+"""Helpers for a rank's background threads, which are safe with CUDA and with forks."""
 
 import functools
 import os
@@ -19,8 +19,8 @@ THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit
 def start_thread(caller: str, work: Callable[[], object]) -> threading.Thread:
     """Starts a thread named `caller` that runs `work`. It is a daemon, so a failing program does not wait for it.
 
-    It has the caller's CUDA device in torch, so that its tensors make no context on device 0, which may be another
-    rank's. Raises TransportError where the system gives no thread.
+    The thread inherits the calling thread's current CUDA device in torch, so that it creates no context on device 0,
+    which may be another rank's. Raises TransportError if the thread cannot be started.
     """
     cuda: Any = sys.modules.get("torch.cuda")
     device = cuda.current_device() if getattr(cuda, "is_initialized", bool)() else 0
@@ -40,9 +40,10 @@ def start_thread(caller: str, work: Callable[[], object]) -> threading.Thread:
 
 
 def once[**P](function: Callable[P, None]) -> Callable[P, None]:
-    """Decorates a function that is to succeed only once for the same arguments, such as one that patches a library.
+    """Decorates a function so that, once a call has succeeded, later calls with the same arguments do nothing.
 
-    Ranks may be threads. Unlike with functools.cache alone, one that comes during another's call waits for its end.
+    It is meant for functions that patch a library. Unlike functools.cache alone, it makes a thread wait while another
+    thread's call is running, which matters when ranks are threads.
     """
     cached: Any = functools.cache(function)
     locks: dict[int, threading.Lock] = {}  # By process, since a fork lacks the thread that may hold its parent's.
@@ -56,7 +57,10 @@ def once[**P](function: Callable[P, None]) -> Callable[P, None]:
 
 
 class PerProcess[T]:
-    """Holds an object that has threads and sockets. A fork has none of its threads, so it calls `abandon` on it."""
+    """Holds a lazily created object, one per process, that owns threads or sockets.
+
+    A forked child has none of the object's threads, so it calls `abandon` on the inherited object and forgets it.
+    """
 
     def __init__(self, abandon: Callable[[T], object]) -> None:
         self.made: T | None = None

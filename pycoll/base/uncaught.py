@@ -1,4 +1,4 @@
-"""Whether the program ends with an exception, which exit handlers have to know."""
+"""Tells exit handlers whether the program is ending with an uncaught exception."""
 
 import sys
 

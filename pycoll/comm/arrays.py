@@ -13,7 +13,10 @@ from .types import Counts
 
 
 def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
-    """Returns the counts as ints, or None for None. `what` names operation and argument for InvalidArgument."""
+    """Validates per-rank element counts and returns them as a list of ints, or None if `counts` is None.
+
+    what: the operation and the argument, as an InvalidArgument names them.
+    """
     if counts is None:
         return None
     whole = []
@@ -31,21 +34,21 @@ def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
 
 def all_chunks(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
     """Allocates an output for the arrays of all ranks, each like x or of `counts` elements."""
-    return _like(operation, x, size, 1, rank) if counts is None else _flat(operation, x, sum(counts))
+    return _allocate_like(operation, x, size, 1, rank) if counts is None else _allocate_flat(operation, x, sum(counts))
 
 
 def own_chunk(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
     """Allocates an output for this rank's chunk of x: one of `size` equal ones, or `counts[rank]` elements."""
     if counts is None:
-        return _like(operation, x, 1, size, rank)
+        return _allocate_like(operation, x, 1, size, rank)
     if rank >= len(counts):
         raise InvalidArgument(
             f"{operation}: rank {rank} got {counted(len(counts), 'count')}, wanted one for each of {size} ranks"
         )
-    return _flat(operation, x, counts[rank])
+    return _allocate_flat(operation, x, counts[rank])
 
 
-def _flat(operation: str, x: Any, count: int) -> Any:
+def _allocate_flat(operation: str, x: Any, count: int) -> Any:
     """Allocates `count` elements with x's type and device, by torch, CuPy or else NumPy; None if x is no array."""
     if hasattr(x, "data_ptr"):
         return x.new_empty(count)
@@ -55,7 +58,7 @@ def _flat(operation: str, x: Any, count: int) -> Any:
     return None if view is None else np.empty(count, view.dtype)
 
 
-def _like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -> Any:
+def _allocate_like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -> Any:
     """Allocates an array like x, with the first dimension scaled by numerator/denominator; None if x is no array."""
     shape = tuple(getattr(x, "shape", ()))
     if not shape and (hasattr(x, "data_ptr") or is_on_device(x)):  # NumPy cannot read these, or not all of them.
@@ -75,7 +78,7 @@ def _like(operation: str, x: Any, numerator: int, denominator: int, rank: int) -
         shape = (shape[0] * numerator // denominator, *shape[1:])
     else:
         shape = (count * numerator // denominator,)
-    new = _flat(operation, x, math.prod(shape))
+    new = _allocate_flat(operation, x, math.prod(shape))
     return None if new is None else new.reshape(shape)
 
 

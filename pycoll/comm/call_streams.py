@@ -1,4 +1,7 @@
-"""The CUDA streams of a call that another thread makes: the current device and stream are each thread's own."""
+"""Synchronizes CUDA streams when a worker thread runs a collective for the calling thread.
+
+This is needed because each thread has its own current device and stream.
+"""
 
 import threading
 from collections.abc import Iterator, Sequence
@@ -33,7 +36,8 @@ class CallStreams:
     def entered(self) -> Iterator[None]:
         """Orders the worker thread's work on the arrays after the caller's earlier work, and before hold_up().
 
-        The thread keeps the device: to go back to device 0 would make a context there.
+        The worker thread uses this as a context manager. Its current device is not restored afterwards, since switching
+        back to device 0 would create a context there.
         """
         if self._torch_device:
             # On the caller's stream the work would come behind all that the caller has enqueued since the call.

@@ -1,4 +1,4 @@
-"""The part of a communicator that gradients need, which a process group of another backend can provide too."""
+"""The communicator interface that gradient averaging needs. Process groups of other backends can implement it too."""
 
 from collections.abc import Hashable, Sequence
 from typing import Any, Protocol

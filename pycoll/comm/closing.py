@@ -29,7 +29,10 @@ def has_collectives(comm: Any) -> bool:
 
 
 def await_collectives(comm: Any) -> None:
-    """Waits until no collective is queued or running, which their deadlines ensure. Messages may stay pending."""
+    """Waits until no collective is queued or running. The collectives' own timeouts limit the wait.
+
+    Point-to-point messages may still be pending afterwards.
+    """
     idle_polls = 0  # A call is briefly invisible between the queue and its start, so one poll is not enough.
     while idle_polls < 2 and not comm._await_idle(_POLL_SECONDS):
         idle_polls = 0 if has_collectives(comm) else idle_polls + 1
@@ -38,7 +41,7 @@ def await_collectives(comm: Any) -> None:
 def close_soon(comm: Any) -> None:
     """Closes the communicator: at once if it is idle and this is the main thread, else in the background.
 
-    Any thread may call this, also the communicator's own, which could not wait for itself.
+    Any thread may call this, including the communicator's own worker thread, which would deadlock in close().
     """
     is_main = threading.get_ident() == threading.main_thread().ident
     if is_main and comm._await_idle(0):

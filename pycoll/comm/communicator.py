@@ -103,9 +103,9 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             log.info("%d ranks on %s: %s", self.node_size, self.hosts[self.rank], found)
 
     def _describe_link(self, speed: LinkSpeed) -> str:
-        """Describes the link for the log, with the settings that repeat the run.
+        """Returns a log message with the link's speed, and the environment variables that reproduce it in another run.
 
-        PYCOLL_LINK turns the search for sites off, so sites that were found must then be named.
+        PYCOLL_LINK turns site detection off, so detected sites must then be given in PYCOLL_SITES.
         """
         if outer := self._roster.outer_speed:
             setting = f"PYCOLL_LINK={outer.as_setting()}:{speed.as_setting()}"
@@ -180,7 +180,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return self._derive(range(self.size))
 
     def _derive(self, ranks: Sequence[int]) -> Communicator:
-        """Creates the communicator of these ranks. Collective over all ranks, whichever groups they are creating."""
+        """Creates a sub-communicator of the given ranks. All ranks must call it, each with its own subgroup."""
         job = self._settings.job if len(ranks) == self.size else None  # A restarted rank must not join a subgroup.
         rendezvous, settings = GroupRendezvous(self, ranks), replace(self._settings, timeout=self.timeout, job=job)
         group = connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory())

@@ -51,7 +51,7 @@ class ContinuingWork:
         self._future.result()
 
     def synchronize(self, timeout: float | None = None) -> None:
-        """Waits as wait() does, since an operation is done only when its devices are."""
+        """Same as wait(), since an operation of a ContinuingCommunicator is done only when its GPU work is."""
         self.wait(timeout)
 
     def exception(self) -> BaseException | None:
@@ -80,7 +80,7 @@ class ContinuingCommunicator:
     ::
 
         comm = pycoll.init(on_failure="continue", on_members=print)
-        comm.allreduce(x)  # a rank dies: x is the sum of the others, to the bit what these get by themselves
+        comm.allreduce(x)  # a rank dies: x is the survivors' sum, bitwise the same as without that rank
 
     The survivors repeat an interrupted allreduce, reduce, broadcast or barrier. Inputs are kept until all ranks have
     the result, so every operation costs two barriers, and an in-place one also a copy of its array. Operations whose
@@ -220,7 +220,7 @@ class ContinuingCommunicator:
 
 
 def recovery_of(comm: ContinuingCommunicator) -> Recovery:
-    """Returns the communicator's recovery loop, once no operation under way is using it."""
+    """Waits for the communicator's pending operations, and returns its Recovery object."""
     comm._drain()
     return comm._recovery
 

@@ -13,7 +13,8 @@ from ..errors import InvalidArgument
 class DeviceMemory:
     """A buffer on a CUDA device, which every array made from it keeps alive.
 
-    memory: _core.PeerMemory. mark: is released when the last such array is dropped.
+    memory: a _core.PeerMemory. mark: an object that is kept alive with the buffer, and whose destructor tells the other
+    ranks that this rank has dropped its arrays.
     """
 
     def __init__(self, memory: Any, nbytes: int, mark: Any) -> None:

@@ -14,9 +14,10 @@ def span_of(tensor: Any) -> tuple[int, int]:
 
 
 def await_users(comm: Any, tensor: Any, *, is_written: bool) -> None:
-    """Waits for the collectives that write the tensor, or that use it if it is to be written.
+    """Waits for the pending collectives that write the tensor, and with `is_written` also for those that read it.
 
-    For a CUDA tensor it is the current stream that waits. Their errors are left to their own Works.
+    For a CUDA tensor, the current stream waits instead of the host. Errors of those collectives are not raised here,
+    but by their own Work objects.
     """
     stream = 0
     if tensor.is_cuda:

@@ -31,7 +31,11 @@ def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, i
 
 
 def encoders_of(comm: Channel, *, intra_node: bool = False) -> int:
-    """Returns how many terms of a compressed sum are encoded. Between hosts, each host's ranks add theirs first."""
+    """Returns how many separately encoded arrays a compressed allreduce adds up.
+
+    On several hosts that is one per host, whose ranks first sum their arrays. On one host, or with `intra_node`, it is
+    one per rank.
+    """
     hosts = len(set(comm._node_of)) if comm.size > 2 and not intra_node else 1
     return hosts if hosts > 1 else int(comm.size)
 

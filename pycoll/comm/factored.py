@@ -1,7 +1,7 @@
-"""The allreduce with a codec that sends matrices as factors, which takes several allreduces of the core.
+"""The allreduce for low-rank codecs such as PowerSGD, which consists of several allreduces of the C++ core.
 
-The caller's thread computes between those, and all ranks must start them in one order. Ranks may call wait() at
-different places, so a public call finishes before it returns, even with wait=False.
+The caller's thread computes between these allreduces, and all ranks must start them in the same order. Ranks may call
+wait() at different points, so a public call finishes before it returns, even with wait=False.
 """
 
 from typing import Any
@@ -25,7 +25,7 @@ class EndedWork:
         return True
 
     def wait(self, timeout: float | None = None) -> None:
-        """Raises the operation's error."""
+        """Returns at once, or raises the operation's error if it failed."""
         if self._error:
             raise self._error
 
@@ -70,7 +70,10 @@ def options_for(
     step: int | None = None,
     intra_node: bool = False,
 ) -> dict[str, Any]:
-    """Returns the options of the codec's allreduce(). Raises InvalidArgument if `comm` allows no such codec."""
+    """Returns the keyword arguments for a low-rank codec's allreduce().
+
+    Raises InvalidArgument if PYCOLL_INVARIANT is set.
+    """
     if comm._settings.invariant:
         raise InvalidArgument(f"allreduce: rank {comm.rank} got {codec!r}, wanted no codec with PYCOLL_INVARIANT=1")
     if algo == "direct" and comm.transport != "shm":

@@ -15,7 +15,7 @@ abort, call = Communicator._abort, Communicator._call
 
 
 def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedback: Any, **kwargs: Any) -> Any:
-    """Starts to average in place with a codec that needs matrices, and returns without waiting.
+    """Starts an in-place average of the matrices with a low-rank codec, and returns a Work without waiting.
 
     The result's wait() starts another allreduce, so all ranks must call it at the same place among their collectives.
     """
@@ -31,12 +31,15 @@ def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedb
 
 
 def await_devices(comm: Channel) -> None:
-    """Waits until the collectives that are enqueued on CUDA devices are done. Raises unless their results are right."""
+    """Waits until the collectives that are enqueued on CUDA devices are done, and raises if one has failed."""
     comm._await_devices()
 
 
 def move_as_bytes(comm: Communicator) -> None:
-    """Makes later calls that do not reduce compare byte lengths, and no element types. All ranks must call it."""
+    """Makes later non-reducing calls check only that byte lengths match across ranks, not element types, as Gloo does.
+
+    All ranks must call it.
+    """
     comm._move_as_bytes()
     comm._follows_gloo = True
 
@@ -56,7 +59,7 @@ def use_in_background(comm: Communicator) -> None:
 
 
 def site_of(comm: Communicator) -> list[int]:
-    """Returns the number of each rank's site."""
+    """Returns each rank's site index. A site is a set of hosts that share a slow link to the others."""
     return comm._roster.site_of()
 
 
@@ -66,7 +69,10 @@ def site_speedup(comm: Communicator) -> float:
 
 
 def link_speed(comm: Channel) -> LinkSpeed | None:
-    """Returns the link speed found when the group was made, the same on all ranks; None if no link divides them."""
+    """Returns the link speed found when the group was created, the same on all ranks.
+
+    None if there is no network link between the ranks.
+    """
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     return comm._roster.speed if isinstance(comm, Communicator) else None
 
@@ -77,17 +83,17 @@ def is_invariant(comm: Communicator) -> bool:
 
 
 def expects_losses(comm: Communicator) -> bool:
-    """Returns whether the survivors of a failure continue."""
+    """Returns whether the job is set to continue with the surviving ranks after a rank fails."""
     return comm._settings.expects_losses
 
 
 def node_of(comm: Communicator) -> list[int]:
-    """Returns the number of each rank's node."""
+    """Returns each rank's node index."""
     return comm._node_of
 
 
 def has_pending(comm: Communicator) -> bool:
-    """True while operations are under way."""
+    """Returns whether any operation is in progress."""
     return bool(comm._trace.state()["under_way"])
 
 
@@ -106,15 +112,15 @@ def is_gone(comm: Communicator, rank: int) -> bool:
 
 
 def is_silent(comm: Communicator, rank: int) -> bool:
-    """True while the rank is stopped or suspected."""
+    """Returns whether the rank's process is stopped, or is suspected of having failed because it misses heartbeats."""
     return comm._is_silent(rank)
 
 
 def shorten_patience(comm: Communicator, contact_seconds: float) -> None:
-    """Makes this rank declare a silent peer lost as early as a job that continues does, and without a quorum.
+    """Makes this rank declare an unresponsive peer lost after the short timeout of a fault-tolerant job.
 
-    contact_seconds: how long this rank has been in contact with a rank that could replace the peer. Until that reaches
-    the short timeout, the long one of a job that does not continue applies.
+    No quorum is required. contact_seconds: how long this rank has been in contact with a rank that could replace the
+    peer. Until that reaches the short timeout, the long timeout of an ordinary job applies.
     """
     patience = patience_of(comm._settings, comm.transport)
     if contact_seconds < patience.silent:

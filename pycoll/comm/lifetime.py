@@ -54,7 +54,10 @@ def register(comm: Any) -> None:
 
 
 def live_as_group(comm: Any) -> None:
-    """Gives the communicator a Gloo group's lifetime: exit handlers can use it, and dropping it awaits no message."""
+    """Gives the communicator the lifetime of a Gloo process group.
+
+    Exit handlers can still use it, and garbage-collecting it does not wait for pending point-to-point messages.
+    """
     global _pid_with_groups
     comm._group_pid = _pid_with_groups = os.getpid()
 
@@ -72,12 +75,15 @@ def _abort_all(why: str) -> None:
 
 
 def forked() -> bool:
-    """True in a fork of a rank, which is not a rank."""
+    """Returns whether this process was forked from a rank. Such a child cannot use the rank's communicators."""
     return _pid not in (0, os.getpid())
 
 
 def refuse_fork(name: str, future: Future[Any] | None = None) -> None:
-    """Raises Error in a fork of a rank, which lacks the threads that end operations, unless `future` is done."""
+    """Raises Error if this process was forked from a rank, unless `future` is done.
+
+    A forked child lacks the threads that complete operations, so it would wait forever.
+    """
     if forked() and not (future and future.done()):
         raise Error(f"{name}: this process is a fork of a rank, and a fork of a rank is not a rank")
 
@@ -90,7 +96,10 @@ def announce_to_all(error: BaseException) -> None:
 
 
 def fail_at_exit(error: BaseException) -> None:
-    """Makes the process shut down normally, but with code 1. It serves exit handlers, whose errors Python ignores."""
+    """Makes the process shut down normally, but with exit code 1.
+
+    It is for exit handlers, whose exceptions Python ignores.
+    """
     end_with(error)
     if ancestors.is_fork() and "multiprocessing.util" in sys.modules:  # Its finalizers are the last that it runs.
         sys.modules["multiprocessing.util"].Finalize(None, _exit_from_child, exitpriority=-sys.maxsize)
@@ -106,8 +115,9 @@ def _exit_from_child() -> None:
 def close_all(error: BaseException | None) -> tuple[bool, bool]:
     """Closes all communicators at exit. Returns whether all went well, and whether a communicator had failed.
 
-    A program that ends with an exception tells its peers at once. Any other waits for pending operations, but only
-    while data move: two ranks may each have a receive that the other will never serve.
+    If the program ends with the exception `error`, the peers are told at once. Otherwise this waits for pending
+    operations, but only while data is being transferred: two ranks may each have a receive that the other will never
+    match.
     """
     healthy, failed = error is None, False
     # The garbage collector takes those that it finds out of `live`. Those that close in the background come first.
@@ -139,7 +149,10 @@ def _has_only_gloo_messages(comm: Any) -> bool:
 
 
 def _await_idle(comm: Any) -> bool:
-    """Waits for pending operations while data move, up to the communicator's timeout. Returns whether they ended."""
+    """Waits for pending operations as long as data is being transferred, up to the communicator's timeout.
+
+    Returns whether they have finished.
+    """
     link, until = comm._roster.tcp_link, time.monotonic() + comm.timeout
     while True:
         before = link and link.carried
@@ -193,9 +206,10 @@ def _leave() -> None:
 
 
 class _Exit:
-    """The exit handler. A process that has process groups leaves after all other handlers, which may use them.
+    """The atexit handler that closes this rank's communicators.
 
-    atexit drops its handlers once it has called them all, while the interpreter is still whole.
+    If the process has torch process groups, other exit handlers may still use them, so closing is deferred to __del__.
+    atexit releases its handlers after it has called them all, while the interpreter still works.
     """
 
     childs_error: Exception | None = None  # multiprocessing keeps it from sys.last_value.

@@ -53,7 +53,7 @@ class PeerAccess:
     def _open(self, allocated: list[Any], make: Callable[[], Any]) -> str:
         """Opens the memory of the node's other ranks, and returns an error message or "".
 
-        This rank offers the memory in `allocated`. If that is empty, it gets the result of make().
+        This rank shares `allocated[0]`. If the list is empty, the result of make() is appended first.
         """
         comm = self._comm
         offer = bytearray()

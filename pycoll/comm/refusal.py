@@ -23,7 +23,10 @@ def refusing[Method: Callable[..., Any]](method: Method) -> Method:
 
 
 def share(self: Any, error: BaseException) -> None:
-    """Makes the other ranks raise this InvalidArgument at the same collective, unless they do anyway. Does not wait."""
+    """Makes the other ranks raise this InvalidArgument in the same collective. Does not block.
+
+    Does nothing for other exceptions, or for an error that all ranks raise anyway.
+    """
     if self.size > 1 and isinstance(error, InvalidArgument) and not error.shared:
         message = with_rank(self, str(error), self.rank)
         error.args, error.shared = (message,), True

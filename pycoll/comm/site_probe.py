@@ -30,9 +30,9 @@ _SEARCH_SECONDS, _MESSAGE_TIMEOUT = 10.0, 20.0  # These limit the whole search, 
 
 
 def with_found_sites(comm: Any, roster: Roster, search: str) -> Roster:
-    """Searches for the sites, and returns the roster with them and the link's speed. Collective.
+    """Detects the sites, and returns a copy of the roster with each rank's site and the link's speed. Collective.
 
-    search: a name that all ranks share, by which later groups of these processes reuse the result.
+    search: an id of this search, the same on all ranks, under which later groups of these processes reuse the result.
     """
     node_of = roster.node_of()
     try:
@@ -83,20 +83,20 @@ class _Network:
 
     def __init__(self, comm: Any, probe_comm: Any, leaders: list[int]) -> None:
         self._comm, self._probe_comm, self._leaders = comm, probe_comm, leaders
-        self._begin, self._spent = time.monotonic(), 0.0
-        self._busy: set[int] = set()
+        self._begin, self._elapsed = time.monotonic(), 0.0
+        self._busy_hosts: set[int] = set()
         self.timed: list[Link] = []
         self._trips: list[tuple[Pair, float]] = []
         # The kernels know the round trips of the control connections, and a busy process does not lengthen theirs.
         self._link: Any = comm._roster.tcp_link if comm.transport == "tcp" else None
-        self._longest = math.inf
+        self._longest_trip = math.inf
         if self._link:
             gathered = comm.allgather(np.array([self._link.round_trip, self._link.rank])).reshape(-1, 2)
-            self._longest, self._link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()
+            self._longest_trip, self._link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
-        if self._longest < FAR:
-            return [self._longest] * len(pairs)
+        if self._longest_trip < FAR:
+            return [self._longest_trip] * len(pairs)
         trips = self._measure_round_trips(self._kernel_round_trips, pairs) if self._link else {}
         if unknown := [pair for pair in pairs if not trips.get(pair)]:
             trips |= self._measure_round_trips(partial(_round_trips, self._probe_comm), unknown)
@@ -104,42 +104,45 @@ class _Network:
         return [trips[pair] for pair in pairs]
 
     def longest_trip(self, site_of: list[int]) -> float:
-        """Returns the longest round-trip time that the kernels report.
+        """Returns the longest TCP round-trip time that the hosts' kernels report.
 
-        Over MPI they report none. The median ping between sites or hosts then counts, as a busy host delays single
-        pings.
+        Over MPI there is none, so it returns the median ping time between sites, or between hosts if there is one site.
+        The median is used because a busy host delays single pings.
         """
-        if math.isfinite(self._longest):
-            return self._longest
+        if math.isfinite(self._longest_trip):
+            return self._longest_trip
         trips = [trip for (a, b), trip in self._trips if site_of[a] != site_of[b] or not any(site_of)]
         return statistics.median(trips or [0.0])
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        rows = self._table(pairs, 3, partial(_latencies_and_rates, self._probe_comm))
+        rows = self._measure_pairs(pairs, 3, partial(_latencies_and_rates, self._probe_comm))
         links = [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
         self.timed += links
         return links
 
     def is_late(self) -> bool:
-        return self._spent > _SEARCH_SECONDS
+        return self._elapsed > _SEARCH_SECONDS
 
     def busy_hosts(self) -> set[int]:
-        return self._busy
+        return self._busy_hosts
 
     def _measure_round_trips(
         self, measure: Callable[[list[Pair]], list[float]], pairs: list[Pair]
     ) -> dict[Pair, float]:
-        rows = self._table(pairs, 1, measure)
-        return {pair: min(trip, self._longest) for pair, (trip,) in zip(pairs, rows, strict=True)}
+        rows = self._measure_pairs(pairs, 1, measure)
+        return {pair: min(trip, self._longest_trip) for pair, (trip,) in zip(pairs, rows, strict=True)}
 
     def _kernel_round_trips(self, pairs: list[Pair]) -> list[float]:
-        """Returns the round trip of the control connection to each higher partner, or 0 without a direct one."""
+        """Returns the kernel's TCP round-trip time for each pair in which this rank is the lower one.
+
+        The time is 0 for a pair without a direct control connection.
+        """
         if partners := [self._link_ranks[b] for a, b in pairs if a == self._comm.rank]:
             self._link.ping()  # On a slow link, the earlier samples have queued behind the handshakes.
-            time.sleep(self._longest)
+            time.sleep(self._longest_trip)
         return [self._link.round_trip_to(partner) for partner in partners]
 
-    def _table(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
+    def _measure_pairs(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
         """Measures the pairs, and returns a row of results for each on all ranks. Collective.
 
         measure: returns the rows of the pairs in which this rank is the lower one.
@@ -157,10 +160,10 @@ class _Network:
         is_busy = self._comm.transport == "mpi" and seconds > _BUSY_WAIT_SECONDS * waits
         busy = [is_busy and leader == self._comm.rank for leader in self._leaders]
         notes = [*busy, time.monotonic() - self._begin, bool(failure)]
-        *shared, self._spent, has_failed = self._comm.allreduce(np.append(table, notes), "max")
+        *shared, self._elapsed, has_failed = self._comm.allreduce(np.append(table, notes), "max")
         if has_failed:
             raise _ProbeFailed(failure or "a probe failed on another rank")
-        self._busy.update(np.flatnonzero(shared[table.size :]).tolist())
+        self._busy_hosts.update(np.flatnonzero(shared[table.size :]).tolist())
         return np.reshape(shared[: table.size], table.shape).tolist()
 
 
@@ -189,7 +192,10 @@ def _latencies_and_rates(comm: Any, pairs: list[Pair]) -> list[tuple[float, ...]
 
 
 def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:
-    """Returns the shortest round trip to each higher partner. All pairs ping at once, so delays do not add up."""
+    """Pings each pair in which this rank is the lower one, and returns each pair's shortest round-trip time.
+
+    All pairs ping at once, so their delays do not add up.
+    """
     trips: dict[int, list[float]] = {b: [] for a, b in pairs if a == comm.rank}
     partners, message = _connect(comm, pairs), np.zeros(3)
     for peer in trips:  # A message has its sender, the lower rank's clock, and whether it is the last.

@@ -1,4 +1,4 @@
-"""Memory with one equal part for every rank of a node, reachable by all of them."""
+"""Symmetric memory: shared memory with an equal part for each rank of a node, which all of these ranks can access."""
 
 import os
 import weakref
@@ -15,11 +15,11 @@ _PAGE = os.sysconf("SC_PAGESIZE")  # 64 KiB on some Arm machines
 
 
 class SymmetricHeap:
-    """The symmetric arrays of one communicator.
+    """Allocates and frees the symmetric arrays of one communicator.
 
-    Every allocation is a segment of its own: one part a rank of the node, each a whole number of pages, and a page at
-    the end where every rank marks that it has dropped its array. A segment is unmapped once all have, at the next
-    allocation: until then peers may still reduce their part against another array.
+    Each allocation is a separate shared-memory segment. It has a page-aligned part for each rank of the node, and a
+    last page of flags in which each rank marks that it has dropped its array. Once all ranks have, the next allocation
+    unmaps the segment. Until then, peers may still reduce their part against another array.
     """
 
     def __init__(self, comm: Any) -> None:
@@ -81,7 +81,7 @@ class SymmetricHeap:
             _closed.remove(entry)
 
     def _close(self, region: int, segment: Any, memory: Any) -> None:
-        """Closes a device region, and marks that in the second half of the segment's marks.
+        """Closes a region of GPU memory, and sets this rank's "closed" flag in the region's shared-memory segment.
 
         The memory is freed later, once all peers have closed it too.
         """

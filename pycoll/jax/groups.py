@@ -1,8 +1,8 @@
 """Creates the communicators that XLA asks for.
 
 XLA names a group only by its first device and by the caller's position, and asks only for groups that a process does
-not have yet. So ranks may meet in a split that belongs to different collectives. They cannot if every computation has
-all processes, and all have made equally many calls; both are checked.
+not have yet. So ranks could enter the same split() on behalf of different collectives. That cannot happen if every
+computation includes all processes, and all have made equally many calls; both are checked.
 """
 
 from collections import defaultdict

@@ -9,7 +9,7 @@ from ..runtime.environment.job import find_job
 
 
 def completed(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Returns the program's arguments, with the launcher's values for those that are missing."""
+    """Returns the arguments for jax.distributed.initialize(), with missing ones filled in from the launcher."""
     given = {name: value for name, value in arguments.items() if value is not None}
     job = find_job()
     # JAX finds the ranks of Open MPI 4 by itself, and a program may have asked for a method or for other processes.

@@ -1,1 +1,1 @@
-"""What starts a job, secures it, monitors it and keeps it going. Nothing here is public."""
+"""Starts, secures and monitors a job, and recovers it from failures. Nothing here is public."""

@@ -242,7 +242,7 @@ def make(monkeypatch):
         with monkeypatch.context() as patch:
             for name, value in variables.items():
                 patch.setenv(name, value)
-            replace_gloo._say.cache_clear()
+            replace_gloo._print_once.cache_clear()
             return c10d._new_process_group_helper(0, backend, **options)
 
     monkeypatch.setattr(c10d, "_new_process_group_helper", factory)

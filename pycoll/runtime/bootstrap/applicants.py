@@ -1,8 +1,9 @@
 """Decides which processes that connect to rank 0 belong to its job, and not to another job with the same address.
 
-A launcher's job id decides. Without one, a process is *sure* to belong if it runs what rank 0 runs, and else *unsure*.
-Unsure ones count only if no sign of a second job appears within a few seconds, if their command lines are numbered
-by rank in a way that two jobs cannot explain, or if they were launched together. See docs/reference/launching.md.
+If the launcher has set a job id, the ids are compared. Otherwise a process is *sure* to belong if it runs the same
+command as rank 0, and else *unsure*. Unsure processes are accepted only if no sign of a second job appears within a few
+seconds, if their command lines are numbered by rank in a way that two jobs cannot explain, or if they were launched
+together. See docs/reference/launching.md.
 """
 
 import hashlib
@@ -28,8 +29,8 @@ _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
 class Identity(NamedTuple):
     """The facts by which a process identifies its job. All strings are fingerprints, and `job` is "" if it has no id.
 
-    as_first: the commands that rank 0 may have, if numbers in this one stand for the rank.
-    has_rank_argument: it has its rank from its command line.
+    as_first: the command lines that rank 0 may have, if numbers in this process's command line are its rank.
+    has_rank_argument: the process gets its rank from its command line.
     """
 
     job: str
@@ -60,7 +61,7 @@ class Identity(NamedTuple):
     def pack(self) -> bytes:
         """Serializes the identity within the size limit of the request "identify".
 
-        Guesses in `as_first` that do not fit are dropped, which at worst makes the rank an unsure one.
+        Guesses in `as_first` that do not fit are dropped, so at worst rank 0 takes longer to accept this process.
         """
         room = REQUESTS["rendezvous"]["identify"].most_bytes - len(json.dumps(self._replace(as_first=())))
         fitting = room // len(f'"{_fingerprint("any")}", ')
@@ -75,7 +76,7 @@ class Identity(NamedTuple):
         return self.command == other.command and self._shares_folder(other)
 
     def is_first_of(self, other: Identity) -> bool:
-        """Whether the other's command is this one, with its own rank in place of 0."""
+        """Whether `other` has the same command line as this process (rank 0), except for its own rank in place of 0."""
         return self.command in other.as_first and self._shares_folder(other)
 
     def _shares_folder(self, other: Identity) -> bool:
@@ -87,16 +88,19 @@ def _fingerprint(fact: str) -> str:
 
 
 class Applicants:
-    """The processes that wait for rank 0's answer in the first round. second_job_wait is in seconds."""
+    """The processes that have connected to rank 0 in the first rendezvous round, which may belong to several jobs.
+
+    second_job_wait: seconds to wait for signs of a second job.
+    """
 
     def __init__(self, job: Job, own: Identity, second_job_wait: float) -> None:
         self._job, self._own, self._second_job_wait = job, own, second_job_wait
         self.waiting: dict[Connection, Identity] = {}
         self._sure: dict[int, Connection] = {}  # This and the next are indexed by rank.
         self._unsure: dict[int, Connection] = {}
-        self._rivals: list[Identity] = []  # other processes that claim to be rank 0
+        self._other_roots: list[Identity] = []  # other processes that claim to be rank 0
         self._conflict = ""  # the first sign of a second job
-        self._doubt_start = 0.0  # the time of that sign, or else of the last unsure arrival
+        self._second_job_wait_start = 0.0  # the time of that sign, or else of the last unsure arrival
 
     @property
     def ranks(self) -> dict[int, Connection]:
@@ -108,7 +112,7 @@ class Applicants:
         rank, sure = connection.rank, self._own.matches(identity)
         self.waiting[connection], peers, conflict = identity, self._sure if sure else self._unsure, ""
         if rank == self._job.root:
-            self._rivals.append(identity)
+            self._other_roots.append(identity)
             conflict = f"two processes claim rank {rank} at port {self._job.port}"
         elif connection.size != self._job.size or rank >= self._job.size:
             conflict = f"rank {rank} has world size {connection.size}, but rank 0 has {self._job.size}"
@@ -121,7 +125,7 @@ class Applicants:
                 raise TransportError(f"init: {conflict}: {self._advice()}")
             peers[rank] = connection
         if not self._conflict and (conflict or not sure):
-            self._conflict, self._doubt_start = conflict, time.monotonic()
+            self._conflict, self._second_job_wait_start = conflict, time.monotonic()
 
     def remove(self, connection: Connection) -> bool:
         """Forgets a connection that has ended. Returns True if it counted as a rank."""
@@ -129,7 +133,7 @@ class Applicants:
         return self.counts(connection)
 
     def counts(self, connection: Connection) -> bool:
-        """Whether the connection is one of `ranks`."""
+        """Whether the connection currently counts as one of this job's ranks."""
         return self.is_sure(connection) or (not self._conflict and self._unsure.get(connection.rank) is connection)
 
     def is_sure(self, connection: Connection) -> bool:
@@ -137,15 +141,15 @@ class Applicants:
 
     def are_complete(self) -> bool:
         """Whether all ranks of the job have arrived. Raises TransportError if two jobs cannot be told apart."""
-        settled = time.monotonic() > self._doubt_start + self._second_job_wait
-        twin = any(self._own.matches(rival) for rival in self._rivals)
+        settled = time.monotonic() > self._second_job_wait_start + self._second_job_wait
+        twin = any(self._own.matches(rival) for rival in self._other_roots)
         if not twin and len(self._sure) == self._job.size - 1:
             return True
-        if self._conflict and settled and (twin or not all(map(self._has_job, self.waiting.values()))):
+        if self._conflict and settled and (twin or not all(map(self._matches_a_root, self.waiting.values()))):
             raise TransportError(f"init: {self._conflict}: {self._advice()}")
         if self._conflict or len(self._sure) + len(self._unsure) < self._job.size - 1:
             return False
-        if self._are_numbered() or self._have_one_launcher():
+        if self._differ_only_by_rank() or self._have_one_launcher():
             return True
         if not settled:
             return False
@@ -156,10 +160,11 @@ class Applicants:
         )
         return True
 
-    def _are_numbered(self) -> bool:
-        """Whether the unsure ranks' commands differ from rank 0's only by their rank numbers.
+    def _differ_only_by_rank(self) -> bool:
+        """Whether all processes that may belong to another job have rank 0's command line, except for their ranks.
 
-        Commands that end in 0 and 1 may be two jobs with those seeds, but two jobs do not explain a third command.
+        Two commands that end in 0 and 1 may also be two jobs with those seeds. So a third distinct command is required,
+        unless the processes get their ranks from their command lines.
         """
         unsure = [self.waiting.get(connection) for connection in self._unsure.values()]
         numbered = [each for each in unsure if each and self._own.is_first_of(each)]
@@ -172,8 +177,8 @@ class Applicants:
         pids = {each.pid for each in (self._own, *self.waiting.values()) if (each.host, each.pid_namespace) == here}
         return len(pids) == self._job.size and process_tree.have_one_launcher(pids)
 
-    def _has_job(self, identity: Identity) -> bool:
-        return any(identity.matches(first) for first in (self._own, *self._rivals))
+    def _matches_a_root(self, identity: Identity) -> bool:
+        return any(identity.matches(first) for first in (self._own, *self._other_roots))
 
     def _advice(self) -> str:
         return f"{self._job.launcher} must count processes, not nodes; if the address is in use by two jobs, {_ADVICE}"

@@ -22,9 +22,10 @@ _POLL_INTERVAL = 0.25  # seconds between two checks for dead ranks
 
 
 class Arrivals:
-    """The ranks of this job that have come to init() on this host, and whether one has given up.
+    """Tracks which of the job's ranks on this host have reached init(), and whether one has timed out there.
 
-    Each holds a socket whose name says so, in Linux's abstract namespace: the name goes when the process does.
+    Each rank announces itself by the name of a Unix socket in Linux's abstract namespace, which disappears when the
+    process exits.
     """
 
     def __init__(self, rank: int, size: int, here: int, job: str) -> None:

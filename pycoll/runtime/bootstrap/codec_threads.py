@@ -20,7 +20,7 @@ class Allowance(NamedTuple):
 
 
 def own_cores(own: Allowance, machine: Sequence[Allowance]) -> int:
-    """Returns how many cores fall to this rank if cores and CPU quotas are divided evenly among their ranks.
+    """Returns this rank's share of the cores, if each core and CPU quota is divided evenly among the ranks using it.
 
     machine: the allowances of all ranks on the machine, including this one.
     """

@@ -16,9 +16,10 @@ def own() -> str:
 
 
 def as_first(command: str, rank: int) -> list[str]:
-    """Returns the command lines that rank 0 may have.
+    """Guesses rank 0's command line from this rank's `command`, and returns all candidates.
 
-    A number that equals the rank or the local rank may stand for it, or may be a coincidence.
+    Each number that equals the rank or the local rank may be the rank argument or a coincidence, so every combination
+    of them is replaced by 0.
     """
     ranks = {str(rank), os.environ.get("LOCAL_RANK", "")} - {"0", ""}
     words = re.split(r"([0-9]+)", command)
@@ -30,7 +31,11 @@ def as_first(command: str, rank: int) -> list[str]:
 
 
 def tells_rank(rank: int) -> bool:
-    """Whether one number of the command line is the rank, and neither a variable nor a parent can have given it."""
+    """Whether this process evidently gets its rank from its command line.
+
+    That is so if exactly one number there equals `rank`, and neither an environment variable nor a parent process can
+    have supplied the rank.
+    """
     if re.findall(r"[0-9]+", " ".join(sys.argv[1:])).count(str(rank)) != 1:
         return False
     if "multiprocessing" in sys.modules and sys.modules["multiprocessing"].parent_process():

@@ -81,8 +81,8 @@ def describe_job() -> bytes:
 def node_key() -> str:
     """Returns a key that is equal for processes with the same kernel, PID and IPC namespaces, and host name.
 
-    Only such processes can share memory. If /proc is partly hidden or not mounted, the key holds fewer facts, and
-    opening each other's memory decides.
+    Only such processes can share memory. If /proc is partly hidden or not mounted, the key holds fewer facts, and a
+    mismatch shows only when the ranks try to open each other's memory.
     """
     boot = _read_if_visible(boot_id)
     spaces = [_read_if_visible(partial(os.readlink, f"/proc/self/ns/{kind}")) for kind in ("pid", "ipc")]
@@ -207,9 +207,9 @@ def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
 
 
 def _known_speed(facts: list[dict[str, Any]], *, is_admission: bool) -> LinkSpeed | None:
-    """Returns the link speed if one earlier probe covered all these ranks.
+    """Returns the link speed if one earlier probe covered all these ranks, else None.
 
-    Newcomers inherit it, so that joins stay quick.
+    Ranks that are joining the job inherit the members' result, so that joining needs no new probe.
     """
     found = [fact["found_speed"] for fact in facts if fact["found_speed"]["probe"] or not is_admission]
     if not found or not found[0]["probe"] or not (is_admission or all(each == found[0] for each in found)):
@@ -224,7 +224,7 @@ def _are_in_one_site(facts: list[dict[str, Any]]) -> bool:
 
 
 def with_site_probe(group: Group) -> Group:
-    """Returns the group, with a pair of ranks to probe if it is the first with several hosts inside one site."""
+    """Returns the group with `pair_to_probe` set if it spans several hosts of one site whose link speed is unknown."""
     roster = group.roster
     if not roster.outer_speed or roster.speed or len(roster.nodes()) == 1:
         return group
@@ -232,9 +232,9 @@ def with_site_probe(group: Group) -> Group:
 
 
 def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ...]:
-    """Returns rank 0 and the first rank of another site, or else of another host.
+    """Returns the two ranks whose link is to be timed: rank 0, and the first rank of another site or else host.
 
-    Empty if no link divides the ranks.
+    Empty if there is no network link between the ranks.
     """
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
     others = [rank for rank, network in enumerate(networks) if network != networks[0]]
@@ -247,7 +247,7 @@ def _warn_of_tcp(why: str) -> None:
 
 
 def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_memory: bool) -> Group:
-    """Creates a group of a roster's ranks, with its own memory and inboxes. Collective over the rendezvous.
+    """Sets up shared memory and transports for a roster's ranks, and returns the Group. Collective over the rendezvous.
 
     shares_memory: passed to the SharedSegment, which carries out all exchanges.
 
@@ -275,7 +275,7 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
         cores, is_throttled = _cores_of(neighbours, core_masks, roster)
 
         def on_node(segment: Any) -> Any:
-            """Returns the shared-memory transport. When that is dropped, the others see this rank leave."""
+            """Returns the shared-memory transport. Destroying it tells the other ranks that this rank has left."""
             return _core.ShmTransport(segment, neighbours.index(rank), [members[other] for other in neighbours], cores)
 
         memory, world = on_node(shared.open(leave=on_node)), None
@@ -348,7 +348,8 @@ def _gather_facts(
 ) -> tuple[list[dict[str, Any]], list[_ProcessInfo]]:
     """Gathers every rank's description of itself and checks that their settings agree.
 
-    Most ranks of a node share one dictionary. card: the contact details of this rank's observer.
+    Ranks with equal descriptions, as most ranks of a node have, share one dict in the result. card: the contact details
+    of this rank's observer.
     """
     node, trouble, guard = "", "", settings.key.guard
     # A newcomer leaves the verdict to the members, who then have it on record.

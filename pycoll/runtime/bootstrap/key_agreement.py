@@ -20,7 +20,7 @@ from ..security.key import Key, draw, user_key
 from ..security.user_key import key_file
 from .rendezvous import MpiRendezvous, Rendezvous
 
-_GIVEN = "given"  # in place of a fingerprint, which would let a weak secret be guessed
+_USER_SET_KEY = "given"  # in place of a fingerprint, which would let a weak secret be guessed
 
 #: The last key that this process agreed on. Its later groups keep it, since they share its monitor.
 _agreed_key: PerProcess[list[Key]] = PerProcess(lambda _: None)
@@ -35,10 +35,10 @@ class KeyAgreement:
     def __init__(self, key: Key) -> None:
         self._key = key
         self._candidate = key if key.is_drawn else next(iter(_agreed_key.get(list)), Key())
-        self.fingerprint = _GIVEN if key.guard or key.kind == "given" else _fingerprint(self._candidate)
+        self.fingerprint = _USER_SET_KEY if key.guard or key.kind == "given" else _fingerprint(self._candidate)
 
     def finish(self, rendezvous: Rendezvous, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None) -> None:
-        """Settles the job's key.
+        """Completes the key agreement, and stores the job's key in this rank's Key object.
 
         Collective. Raises TransportError. If the ranks still have different keys, connecting their link reports that.
         facts: what each rank has sent in the first round. mpi: the _mpi.Link, if that carries the data.
@@ -63,13 +63,13 @@ class KeyAgreement:
         has chosen to send the job's data over it.
         """
         # The rendezvous may have supplied the key by now.
-        if self.fingerprint == _GIVEN or (rendezvous.proves_key and self._key.is_drawn):
+        if self.fingerprint == _USER_SET_KEY or (rendezvous.proves_key and self._key.is_drawn):
             return
         if self.fingerprint and set(fingerprints) == {self.fingerprint}:
             agreed = self._candidate
-        elif _GIVEN not in fingerprints and is_local:
+        elif _USER_SET_KEY not in fingerprints and is_local:
             agreed = _share_key_locally(rendezvous)
-        elif _GIVEN not in fingerprints and plaintext:
+        elif _USER_SET_KEY not in fingerprints and plaintext:
             agreed = _share_key_over(plaintext)
         else:
             agreed = self._key if self._key.kind == "user" else user_key()
@@ -117,7 +117,10 @@ def _share_key_locally(rendezvous: Rendezvous) -> Key:
 
 
 def _share_key_over(plaintext: Rendezvous) -> Key:
-    """Returns the user's key if all ranks have the same one, which need not be sent, or else a new key from rank 0."""
+    """Agrees on a key over an unencrypted rendezvous, and returns it.
+
+    If all ranks have the same per-user key, that key is used and never sent. Otherwise rank 0 generates and sends one.
+    """
     own = user_key()
     if len(set(plaintext.allgather(_fingerprint(own).encode()))) == 1:
         return own

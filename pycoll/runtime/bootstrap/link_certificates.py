@@ -35,7 +35,10 @@ def pin_announced(link: Any, guard: Guard, rendezvous: Rendezvous, ranks: Sequen
 
 
 def pin_relayed(link: Any, guard: Guard, rendezvous: Rendezvous, own: bytes, timeout: float) -> None:
-    """Pins certificates exchanged over a new link's own connections, when outsiders can alter the rendezvous."""
+    """Exchanges the ranks' certificates over a new link's own connections, and checks and pins them.
+
+    It is used instead of pin_announced() if outsiders can alter the rendezvous.
+    """
     link.pin({})
     presented = link.certificates()
     refusal = _first_denial(guard, rendezvous, presented)

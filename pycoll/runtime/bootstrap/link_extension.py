@@ -1,4 +1,4 @@
-"""Extends the members' TCP link with ranks for newcomers. See docs/internals/membership.md."""
+"""Adds joining processes to a running job's existing TCP link. See docs/internals/membership.md."""
 
 import json
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from .rendezvous import Rendezvous
 
 
 class Layout(NamedTuple):
-    """The positions of a rendezvous's ranks in a link."""
+    """Maps the ranks of a rendezvous to their rank numbers in a TCP link."""
 
     job: str  # The link's key is derived from it.
     is_local: bool  # All ranks listen on the loopback interface only.
@@ -23,7 +23,10 @@ class Layout(NamedTuple):
 
 @dataclass
 class Extension:
-    """One rank's part in one attempt to admit newcomers. link: a member's _core.TcpLink, if it has one."""
+    """One rank's state during one attempt to add joining processes to the job's TCP link.
+
+    link: the existing _core.TcpLink, if this rank is a member that has one.
+    """
 
     link: Any = None
     layout: Layout | None = None  # It is set once all have agreed to extend the link.

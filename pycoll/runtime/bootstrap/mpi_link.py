@@ -1,4 +1,4 @@
-"""Lets MPI carry the data of ranks that have found each other without it."""
+"""Sets up MPI as the data transport for ranks whose rendezvous did not use MPI."""
 
 import os
 from typing import Any
@@ -24,7 +24,9 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
     if launcher.has_world_link():
         return launcher.world_link(launcher.load_mpi(), settings)
     is_nested = launcher.inner_launcher() or ancestors.is_child_of_script()
-    if not (_are_all_tasks(rendezvous, settings) if is_nested else launcher.starting_mpi()) or why_no_mpi(settings):
+    if not (_has_one_rank_per_task(rendezvous, settings) if is_nested else launcher.starting_mpi()) or why_no_mpi(
+        settings
+    ):
         return None
     mpi = launcher.load_mpi()
     rendezvous.allgather(b"")  # Unlike MPI, this barrier raises if a rank does not arrive.
@@ -41,8 +43,8 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
     return link
 
 
-def _are_all_tasks(rendezvous: Rendezvous, settings: Settings) -> bool:
-    """Whether an inner launcher has started one of these ranks in each task of one MPI job, and all can use MPI."""
+def _has_one_rank_per_task(rendezvous: Rendezvous, settings: Settings) -> bool:
+    """Whether a nested launcher has started exactly one of these ranks per task of one MPI job, and all can use MPI."""
     is_wanted = settings.transport == "mpi" or launcher.is_mpi_running()
     if rendezvous.size != launcher.mpi_size() or (rendezvous.size == 1 and not is_wanted):
         return False

@@ -1,10 +1,11 @@
 """Finds a host's addresses on the job's network, which is the one that the user named or that of the rendezvous.
 
-Every rank announces what it knows of its own host, and then finds for each other rank where to call first. Names are
-resolved by those who call them, since a host's own name may lead elsewhere on that host, as to 127.0.1.1 on Debian.
+Every rank announces its own host's addresses, and then chooses which address of each other rank to try first. Host
+names are resolved by the connecting side, since a host may resolve its own name differently, such as to 127.0.1.1 on
+Debian.
 
-A rank is called at its PYCOLL_ADDRESS or PYCOLL_INTERFACE, or else at the address by which it reached the rendezvous.
-If only one of two hosts has such a variable, it calls the other over that network too.
+A rank is contacted at its PYCOLL_ADDRESS or PYCOLL_INTERFACE, or else at the address by which it reached the
+rendezvous. If only one of two hosts has such a variable, it connects to the other over that network too.
 """
 
 import time
@@ -43,11 +44,12 @@ def announce(settings: Settings, names: Sequence[str], hosts: Sequence[str], ext
 
 
 def named_hosts(own: Announcement, peers: Mapping[int, Announcement], first: Collection[int]) -> dict[int, list[str]]:
-    """Returns each peer's addresses on the job's network, besides its external ones.
+    """Returns the addresses to try first for each peer: those on the job's network, apart from its external ones.
 
-    If a peer has neither kind, any of its addresses will do.
-    peers: the ranks of other hosts. first: those of rank 0's host. If no rank has the address of the rendezvous, it is
-    forwarded to that host, as a cloud's public one is.
+    If a peer has neither such an address nor an external one, any of its addresses may be used.
+
+    peers: the announcements of the ranks on other hosts. first: the ranks on rank 0's host. A rendezvous address that
+    no rank has is assumed to be forwarded to that host, as a cloud's public address is.
     """
     known = {*own.hosts, *(host for peer in peers.values() for host in (*peer.hosts, *peer.external))}
     forwarded, source = [host for host in own.targets if host not in known], cache(source_for)
@@ -84,14 +86,15 @@ def own_host_alone(settings: Settings) -> str:
 
 
 def contacted(settings: Settings) -> list[str]:
-    """Returns the host of the first member that this process asks to let it in, if there is one."""
+    """Returns a list with the host of the first address in `settings.join`, or an empty list if there is none."""
     return [split_address(each)[1].partition("/")[0].rpartition(":")[0].strip("[]") for each in settings.join[:1]]
 
 
 def _routes_to(names: Sequence[str], settings: Settings) -> dict[str, str]:
-    """Maps the addresses of the first name with a non-loopback route to their source addresses, IPv4 first.
+    """Resolves the rendezvous host, and maps each of its addresses to this host's source address, IPv4 first.
 
-    Launchers set MASTER_ADDR also for ranks that meet by MPI or by a file.
+    It uses the first of `names` that has a non-loopback route. Without names it uses MASTER_ADDR, which launchers also
+    set when the rendezvous is by MPI or by a file.
     """
     own, deadline = _core.own_hosts(""), time.monotonic() + min(_LOOKUP_TIMEOUT, settings.timeout / 4)
     for name in filter(None, names or [variables.text("MASTER_ADDR")]):

@@ -26,7 +26,7 @@ class Offer(NamedTuple):
 
 
 class Parent(NamedTuple):
-    """The rank to which a child must connect. is_near: it is on its child's node."""
+    """The parent rank to which a child must connect in the rendezvous tree. is_near: both are on the same node."""
 
     rank: int
     address: str

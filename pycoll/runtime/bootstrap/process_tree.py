@@ -43,7 +43,7 @@ def _parents() -> dict[int, int]:
 def _launched_by(root: int, pids: set[int], parents: dict[int, int]) -> set[int]:
     """Returns those of `pids` in the subtree of `root`.
 
-    The result is empty if the subtree has anything but them and processes that wait for them.
+    The result is empty if the subtree has any other process, except ones that are waiting for their children.
     """
     children = {child for child, parent in parents.items() if parent == root}
     if root in pids:

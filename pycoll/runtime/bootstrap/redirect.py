@@ -11,7 +11,7 @@ _MARK = b">"
 
 
 def program() -> str:
-    """Returns a hash of the command line, which a restarted rank shares and another job most likely does not."""
+    """Returns a hash of the command line, which a restarted rank keeps and which most likely differs between jobs."""
     return hashlib.sha256(repr(sys.argv).encode()).hexdigest()[:16]
 
 
@@ -37,12 +37,12 @@ class Directions:
         return Directions(addresses, dict(vacancies))
 
     def are_for(self, rank: int) -> bool:
-        """Whether the job has a vacancy for this process as that rank."""
+        """Whether the running job is missing `rank`, whose command line was this process's or is unknown."""
         return self.vacancies.get(rank) in ("", program())
 
 
 class UnderWay(TransportError):
-    """The rendezvous address belongs to a job that is already running."""
+    """Raised when the rendezvous address belongs to a job that is already running."""
 
     def __init__(self, directions: Directions, rank: int) -> None:
         self.directions = directions

@@ -33,9 +33,9 @@ class Rendezvous(Protocol):
         return rank
 
     def series(self) -> AbstractContextManager[None]:
-        """Returns a context for rounds between which no rank leaves.
+        """Returns a context manager for consecutive allgathers between which no rank exits.
 
-        The synchronization that makes it safe to leave then runs only once, at the end.
+        The synchronization that makes it safe to exit then runs only once, at the end.
         """
         return nullcontext()
 

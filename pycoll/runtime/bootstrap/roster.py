@@ -70,23 +70,24 @@ class Roster:
         return ranks
 
     def nodes(self) -> dict[str, int]:
-        """Returns the number of each node, in the order of their first ranks."""
+        """Maps each node's key to its index. Nodes are numbered in the order of their lowest ranks."""
         return {node: number for number, node in enumerate(self._ranks_by_node)}
 
     def node_of(self) -> list[int]:
-        """Returns the number of each rank's node."""
+        """Returns each rank's node index."""
         nodes = self.nodes()
         return [nodes[peer.node] for peer in self.peers]
 
     def site_of(self) -> list[int]:
-        """Returns the number of each rank's site, in the order of their first ranks."""
+        """Returns each rank's site index. Sites are numbered in the order of their lowest ranks."""
         numbers: dict[str, int] = {}
         return [numbers.setdefault(peer.site, len(numbers)) for peer in self.peers]
 
     def site_speedup(self) -> float:
-        """Returns how many times faster links are inside found sites than between them, the same on all ranks.
+        """Returns how many times faster links are inside sites than between them, the same on all ranks.
 
-        It is rounded down to a power of two, and at least 1. It is infinite for named sites, and for one site.
+        A measured ratio is rounded down to a power of two, and is at least 1. The result is infinite if there is one
+        site, or if the user has named the sites without giving a ratio.
         """
         return self.found_speedup if any(self.site_of()) else math.inf
 

@@ -11,10 +11,10 @@ from ...errors import Error, TransportError
 
 
 class SharedSegment:
-    """A segment of `nbytes` bytes, the same one for all ranks that name the same leader, which creates it.
+    """Sets up a shared-memory segment of `nbytes` bytes, which rank `leader` creates and its node's other ranks open.
 
-    All ranks of `allgather` call offer(), then open(). If one rank fails, open() raises on all.
-    shares_memory: whether any of them has a leader other than itself. If not, open() needs no exchange.
+    All ranks of `allgather` call offer(), then open(). If one rank fails, open() raises on all. shares_memory: whether
+    any of these ranks has a leader other than itself. If not, open() does not communicate.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class SharedSegment:
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:
-        """Catches an Error in the block and saves it for the next exchange."""
+        """Catches an Error in the block and saves it, so that open() raises it on all ranks."""
         try:
             yield
         except Error as failure:
@@ -61,7 +61,7 @@ class SharedSegment:
     def open(self, leave: Callable[[Any], object] | None = None) -> Any:
         """Returns the segment once all ranks have theirs.
 
-        leave: called with the segment if the exchange fails here, since it may have succeeded on other ranks.
+        leave: called with the segment if the allgather fails on this rank, since it may have succeeded on other ranks.
         """
         try:
             if self._shares_memory:
@@ -89,6 +89,6 @@ def _open_own(pid: int, fd: int, nbytes: int) -> Any:
 
 
 def skip_segment(allgather: Callable[[bytes], list[bytes]], shares_memory: bool) -> None:
-    """Takes part in the exchanges of a SharedSegment, for a rank that gets no segment."""
+    """Takes part in the allgathers of the other ranks' SharedSegment, on a rank that needs no segment."""
     for _ in range(1 + shares_memory):
         allgather(b"")

@@ -14,7 +14,7 @@ class _SiteLink:
     speed: LinkSpeed | None = None  # None until a group inside the site has probed it
 
     def note(self, roster: Roster, rank: int, tcp_ranks: Sequence[int]) -> None:
-        """Updates the site's link from a new group, once its sites are known.
+        """Updates the recorded speed and round-trip time inside this site from a new group whose sites are known.
 
         tcp_ranks: each rank's number in the roster's TCP link, if that is used.
         """

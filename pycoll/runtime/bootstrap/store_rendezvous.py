@@ -70,7 +70,7 @@ class StoreRendezvous(Rendezvous):
 
     @property
     def session(self) -> str:
-        """A name that these ranks share since the first allgather, and that none before them had."""
+        """The unique name of this rendezvous, which prefixes its keys. All ranks know it after the first allgather."""
         return self._session
 
     def allgather(self, data: bytes) -> list[bytes]:
@@ -123,7 +123,7 @@ class StoreRendezvous(Rendezvous):
         return gathered
 
     def _await_readers(self) -> None:
-        """Holds rank 0 until all ranks have read the last round, since it may host the store and exit next."""
+        """Makes rank 0 wait until all ranks have read the last round, since it may host the store and exit next."""
         folder, self._unread = self._unread, ""
         if folder and self.rank:
             self._store.set(f"{folder}/{self.rank}", b"")
@@ -131,7 +131,7 @@ class StoreRendezvous(Rendezvous):
             self._wait([f"{folder}/{rank}" for rank in range(1, self.size)], lambda: self._missing_ranks(folder)[1:])
 
     def _gather_by_tree(self, prefix: str, data: bytes) -> list[bytes]:
-        store, late = self._store, partial(self._late_below, prefix, 0)
+        store, late = self._store, partial(self._late_descendants, prefix, 0)
         below = [f"{prefix}/subtree/{child}" for child in self._children(self.rank)]
         store.set(f"{prefix}/{self.rank}", b"")
         if below:
@@ -162,14 +162,17 @@ class StoreRendezvous(Rendezvous):
     def _missing_ranks(self, folder: str) -> list[int]:
         return [rank for rank in range(self.size) if not self._store.check([f"{folder}/{rank}"])]
 
-    def _late_below(self, prefix: str, rank: int) -> list[int]:
-        """Returns the ranks that hold up a subtree. Ranks below a missing one cannot have learned the session."""
+    def _late_descendants(self, prefix: str, rank: int) -> list[int]:
+        """Returns the ranks in the subtree of `rank` that have not written their data for this round.
+
+        Descendants of a missing rank are not listed, since they cannot have learned the session name.
+        """
         if not self._store.check([f"{prefix}/{rank}"]):
             return [rank]
         waited_for = [child for child in self._children(rank) if not self._store.check([f"{prefix}/subtree/{child}"])]
-        return [late for child in waited_for for late in self._late_below(prefix, child) or [child]]
+        return [late for child in waited_for for late in self._late_descendants(prefix, child) or [child]]
 
-    def _late_above(self) -> list[int]:
+    def _late_ancestor(self) -> list[int]:
         """Returns the nearest ancestor in the tree that is not itself waiting for the session name."""
         rank = self._parent(self.rank)
         while rank and self._store.check([f"hello/{rank}"]):
@@ -192,11 +195,11 @@ class StoreRendezvous(Rendezvous):
         if self.rank == 0:
             return nonce
         self._store.set(f"hello/{self.rank}", nonce)
-        self._wait([f"answer/{nonce}"], self._late_above)
+        self._wait([f"answer/{nonce}"], self._late_ancestor)
         return bytes(self._store.get(f"answer/{nonce}")).decode()
 
     def _answer_hellos(self) -> None:
-        """Sends the session name to the children that have said hello since the last poll."""
+        """Sends the session name to the children that have written a new "hello" key since the last poll."""
         for rank in self._children(self.rank):
             if not self._store.check([f"hello/{rank}"]):
                 continue
@@ -266,10 +269,10 @@ class BlockingStoreRendezvous(StoreRendezvous):
         return bytes(self._store.get(key))
 
     def _open_session(self) -> str:
-        """Returns the session's name.
+        """Returns the session name, which rank 0 picks and the other ranks read from the store.
 
-        Keys may be stale, so a rank greets with a new random name, and confirms the session that comes back with that
-        name.
+        Keys may be stale, so each rank writes a new nonce, accepts only a reply that contains this nonce, and then
+        acknowledges the reply.
         """
         note(State.BEGINNING)
         nonce, end = os.urandom(16).hex(), time.monotonic() + self._timeout
@@ -334,6 +337,9 @@ def at_environments_store(timeout: float) -> StoreRendezvous:
 
 
 def at_default_store(dist: Any, timeout: float) -> StoreRendezvous:
-    """Returns a rendezvous through the default group's store. That group's own collectives would load pickles."""
+    """Returns a rendezvous through the store of torch's default process group.
+
+    It avoids that group's object collectives, which would unpickle data from the network.
+    """
     store = dist.PrefixStore("pycoll-world", dist.distributed_c10d._get_default_store())
     return rendezvous_for(store)(store, dist.get_rank(), dist.get_world_size(), timeout)

@@ -64,9 +64,10 @@ _endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionar
 
 
 def known_links(key: Key) -> dict[str, Any]:
-    """Returns this process's links that are secure enough for the key, by name.
+    """Returns this process's TCP links that are secure enough for the key, by name.
 
-    Whoever tells other ranks of them must keep the result, since a link's last group may close on another thread.
+    A caller that advertises them to other ranks must hold on to the result, since another thread may close a link's
+    last group, which would free the link.
     """
     return {name: link for name, link in _links.items() if _is_secure_enough(link, key)}
 
@@ -127,7 +128,7 @@ def keep(link: Any | None, extension: Extension) -> None:
 
 
 def _fixed_settings(settings: Settings, space: str) -> tuple[object, ...]:
-    """Returns the settings that are fixed when a link is made, although a running job can change its own."""
+    """Returns the settings that cannot change once a link exists. A link is extended only if they still match."""
     return space, settings.key.guard or (settings.key.secret, settings.key.encrypts), limits_of(settings, "tcp")
 
 
@@ -136,16 +137,16 @@ def _uses_tls(key: Key, layout: Layout) -> bool:
 
 
 def _key(key: Key, layout: Layout) -> bytes:
-    """Derives the link's key.
+    """Derives the link's key from the job's key.
 
-    With TLS it depends on the secret only through the slow hash, and with certificates not at all.
+    With TLS it uses the stretched secret (Key.shared_key()) instead of the raw one, and with certificates no secret.
     """
     secret = b"" if key.guard else key.shared_key() if _uses_tls(key, layout) else os.fsencode(key.secret)
     return hmac.digest(secret, b"pycoll link " + bytes.fromhex(layout.job), "sha256")
 
 
 def _key_check(key: Key, layout: Layout) -> str:
-    """Returns a value that is equal for ranks that will accept each other.
+    """Returns a short hash of the link's key, which ranks compare to check that they will accept each other.
 
     The ranks of a secure job have compared their CAs already.
     """
@@ -227,7 +228,10 @@ def _common_rails(rails: list[list[str]]) -> list[int]:
 
 
 def _connect(rendezvous: Rendezvous, settings: Settings, processes: Processes, layout: Layout, link: Any = None) -> Any:
-    """Returns the link, connected to its new neighbours. Collective. link: a member's, which is to be extended."""
+    """Connects a TCP link to its new neighbours, and returns it. Collective.
+
+    link: a member's existing link to extend, or None to create one.
+    """
     link, places, interfaces = _gather_addresses(rendezvous, settings, processes.spaces, layout, link)
     if guard := settings.key.guard:
         from .link_certificates import pin_announced, pin_relayed  # Only a secure job needs `cryptography`.
@@ -281,9 +285,10 @@ def _await_joined(
 ) -> None:
     """Waits until every rank is connected to its neighbours.
 
-    Collective. Raises TransportError on all ranks if two cannot reach each other in either direction.
-    The ranks synchronize after each round. That outlasts an outage and shows that all are running, so a failure that
-    persists for a few rounds is a fault of the network's set-up. ranks: each rendezvous rank's number in the link.
+    Collective. Raises TransportError on all ranks if two cannot reach each other in either direction. The ranks
+    synchronize over the rendezvous after each round of attempts. That waits out a network outage and shows that all
+    ranks are running, so a failure that persists for a few rounds means that the network is misconfigured. ranks: each
+    rendezvous rank's number in the link.
     """
     message = ""
     many_ranks = _MANY_TLS_RANKS if is_encrypted(link) else _MANY_RANKS
@@ -358,7 +363,7 @@ def _rail_of(interface: str) -> str:
 
 
 def forget_links() -> None:
-    """Forgets all links, whose peers count this process as lost, so that the next group makes a new one."""
+    """Forgets all TCP links, so that the next group creates a new one. For a rank that its peers consider lost."""
     _links.clear()
 
 

@@ -1,7 +1,8 @@
 """A rendezvous over TCP at rank 0, which needs neither MPI nor torch.
 
-Rank 0 listens until all have come; each of the others keeps one connection to it. In every round each sends its bytes,
-and gets those of all. A rank that comes when the job is under way is redirected (membership/redirect_server.py).
+Rank 0 listens until all ranks have connected, and each keeps its connection. In every round each rank sends its bytes,
+and gets those of all ranks. A rank that connects when the job is already running is redirected
+(membership/redirect_server.py).
 
 In a job of more than 16 ranks, rank 0 keeps only a few connections. It takes the first round's bytes from each other
 rank, assigns it a parent (placement.py), and disconnects once the rank has attached. The rest uses that tree (tree.py).
@@ -41,9 +42,9 @@ _WARNING_INTERVAL = 10.0  # seconds between two warnings about ranks that have n
 _WAIT_PER_RANK = 0.05  # seconds that a caller may have to wait for each rank before it, where they share a few cores
 _BIND_INTERVAL = 0.02  # seconds between two attempts at the port
 _POLL_INTERVAL = 0.1  # seconds between two checks of the deadline
-_RIVAL_TIMEOUT = 1.0  # seconds for the port's owner to answer a greeting, and between two greetings
+_PORT_OWNER_TIMEOUT = 1.0  # seconds for the port's owner to answer a greeting, and between two greetings
 _REFUSED_RANK_TIMEOUT = 10.0  # seconds without an arrival after which a refused rank is taken to be one of the missing
-_MOST_MOVING = 32  # Rank 0 stops accepting while this many ranks are connecting to their parents.
+_MOST_ATTACHING = 32  # Rank 0 stops accepting while this many ranks are connecting to their parents.
 
 
 def listen_at(
@@ -62,10 +63,10 @@ def listen_at(
 class TcpRendezvous(Rendezvous):
     """The TCP rendezvous of rank `job.rank` among `job.size` ranks. timeout: seconds that a round may take.
 
-    key: if it is unknown, rank 0 draws it for a loopback address, and else takes the user's, or none if it does not
-    encrypt. The ranks of its user on its machine learn it.
-    linger: seconds for which rank 0 listens at least, so that members on other machines can redirect it.
-    fallbacks: as dial() takes them, for rank 0's listener.
+    key: if its secret is not set, rank 0 generates one for a loopback address, and otherwise uses the per-user key, or
+    no key if the job does not encrypt. Ranks of the same user on rank 0's machine get the key from rank 0. linger: the
+    minimum seconds that rank 0 listens, so that a running job's members on other machines can redirect a restarted rank
+    0. fallbacks: further addresses of rank 0's listener, as in dial().
     """
 
     proves_key = True
@@ -149,7 +150,7 @@ class TcpRendezvous(Rendezvous):
     def _listen(self, key: Key, ports: PortSettings | None) -> Listener:
         if key.guard and (objection := key.guard.objection()):  # The others would leave, and it would wait in vain.
             raise TransportError(f"init: rank {self.rank} cannot be a member: {objection}")
-        # The key counts only once all have come: a rank that was started again needs that of the job under way.
+        # A new key is adopted only once all ranks have arrived: a restarted rank needs the running job's key instead.
         own = key
         if key.kind == "unknown" and (key.encrypts or is_loopback(self._job.host)):
             own = key.with_secret_of(draw("local") if is_loopback(self._job.host) else user_key())
@@ -171,18 +172,18 @@ class TcpRendezvous(Rendezvous):
                 log.warning("%s", message)
                 warning = time.monotonic() + _WARNING_INTERVAL
             if time.monotonic() > greeting:
-                greeting = time.monotonic() + _RIVAL_TIMEOUT
-                self._greet_rival(key)
+                greeting = time.monotonic() + _PORT_OWNER_TIMEOUT
+                self._contact_port_owner(key)
             time.sleep(_BIND_INTERVAL)
 
-    def _greet_rival(self, key: Key) -> None:
-        """Announces this job to the rank 0 that holds the port, and waits until that has its ranks or has ended."""
+    def _contact_port_owner(self, key: Key) -> None:
+        """Announces this job to another job's rank 0 that holds the port, and waits until that rendezvous has ended."""
         answer = RETRY
         with (
             suppress(OSError, ValueError),
-            closing(self._dial(key, min(self._seconds_left(), _RIVAL_TIMEOUT), once=True)) as rival,
+            closing(self._dial(key, min(self._seconds_left(), _PORT_OWNER_TIMEOUT), once=True)) as rival,
         ):
-            rival.request("gather", b"", _RIVAL_TIMEOUT)
+            rival.request("gather", b"", _PORT_OWNER_TIMEOUT)
             while (message := rival.receive(self._seconds_left())) == ACKNOWLEDGED:
                 pass
             answer = message
@@ -202,7 +203,7 @@ class TcpRendezvous(Rendezvous):
                     self._handle_request(*self._requests.get(timeout=_POLL_INTERVAL), bodies)
                     last_request = time.monotonic()
                 self._check_refused_ranks(bodies, last_request)
-                self._listener.set_accepting(len(self._placement.moving) < _MOST_MOVING)
+                self._listener.set_accepting(len(self._placement.moving) < _MOST_ATTACHING)
                 # Unauthenticated connections have been dropped by then.
                 lacks_descriptors = (
                     min(self._listener.starved, time.monotonic() - self._last_progress) > PEER_TIMEOUT + 1
@@ -238,7 +239,8 @@ class TcpRendezvous(Rendezvous):
     def _check_refused_ranks(self, bodies: dict[Connection, bytes], last_request: float) -> None:
         """Raises TransportError if a missing rank seems to have been refused, and has therefore exited.
 
-        A job with identities is exempt, since it expects connections from other jobs.
+        A job with its own certificates (PYCOLL_IDENTITY) skips this check, since it expects connections from other
+        jobs.
         """
         assert self._listener
         if not (self._applicants and self._listener.refused_rank) or (self._key.guard and self._key.guard.folder):

@@ -36,7 +36,7 @@ _REPORT_INTERVAL = 1.0  # the longest time in seconds between two reports of lat
 class Tree:
     """One rank's connections in the rendezvous tree.
 
-    timeout: seconds that a round may take. Methods that wait raise Error, after they have passed it on.
+    timeout: seconds that a round may take. Blocking methods forward an Error along the tree before they raise it.
     """
 
     def __init__(self, job: Job, timeout: float) -> None:
@@ -59,7 +59,10 @@ class Tree:
     # ---- The first round, in which the tree grows. Its bytes go to rank 0 directly.
 
     def offer(self, root: Connection, node: str, ports: PortSettings | None) -> Offer:
-        """Listens for children: behind the shared port, or at the address from which this rank has called rank 0."""
+        """Starts listening for children, and returns the Offer with the listener's address.
+
+        It listens behind the shared port, or else at the local address of this rank's connection to rank 0.
+        """
         try:
             self._wakeup = socket.socketpair()
             host = root.socket.getsockname()[0]
@@ -190,7 +193,10 @@ class Tree:
         raise self._timeout_error()
 
     def _raise_failure(self, connection: Connection, name: str, body: bytes) -> None:
-        """Raises the failure that a message reports. Until it has this rank's records, the parent sends only errors."""
+        """Raises the error that a message reports, if any.
+
+        A message from the parent is always an error here, since this rank has not sent its records yet.
+        """
         if connection is self.parent or name == "failed":
             raise error_in(body)
         if name == "ended":

@@ -7,7 +7,8 @@
 The session is the greeting with the callee's random bytes, so neither proof is good for another connection. A message
 is its length, an HMAC and its payload. That HMAC also covers the session, the direction and the message's number.
 
-It is not encrypted, so it serves within a machine, and for keys that do not encrypt. Others use tls_connection.py.
+It is not encrypted, so it is used only within a machine, or if the job does not encrypt. Other connections use
+tls_connection.py.
 """
 
 import hmac
@@ -39,11 +40,11 @@ IS_SECURE, _IS_CLEAR = b"\xff" * (_NONCE + _MAC), b"pycoll in clear"
 
 
 class Refused(ConnectionError):
-    """The two ends have different keys."""
+    """Raised when authentication fails, as when the two ends have different keys."""
 
 
 class Denied(Refused):
-    """A secure end has rejected the other, and a retry would fail in the same way."""
+    """Raised when a peer is rejected for its certificate or security settings, so that a retry would fail too."""
 
 
 class NeedsTls(Denied):
@@ -58,7 +59,7 @@ class NeedsTls(Denied):
 
 
 def prefix_of(inner: str) -> bytes:
-    """Returns the bytes by which a caller of a shared port selects an inner listener.
+    """Returns the bytes that a client sends first to select the listener named `inner` behind a shared port.
 
     Raises ValueError if the name is not valid.
     """
@@ -110,8 +111,8 @@ def may_greet(connected: socket.socket) -> bool:
 class Connection:
     """An authenticated, unencrypted message connection.
 
-    Methods raise OSError when it has ended, and ValueError for bytes that no holder of the key has sent.
-    One thread may send while another one reads or closes. head: what has been read from the socket already.
+    Methods raise OSError once the connection has ended, and ValueError for data that fails authentication. One thread
+    may send while another one reads or closes. head: what has been read from the socket already.
     """
 
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
@@ -171,7 +172,7 @@ class Connection:
 
     @property
     def is_greeted(self) -> bool:
-        """Whether a valid greeting has arrived, which a holder of the key has sent or somebody has replayed."""
+        """Whether a correctly signed greeting has arrived. It may be a replay, so it does not prove the caller."""
         return self.rank >= 0
 
     def advance_accept(self) -> bool:
@@ -232,7 +233,7 @@ class Connection:
     # ---- Messages
 
     def sign(self, payload: bytes | memoryview) -> bytes:
-        """Returns the header for the next message to be sent."""
+        """Returns the header, with the length and the HMAC, that must precede `payload` as the next message."""
         self._sent += 1
         return _HEADER.pack(len(payload), self._mac(self._own_role, (self._sent - 1).to_bytes(8, "big"), payload))
 

@@ -1,4 +1,7 @@
-"""Chooses the class of a control connection. A key with a guard never uses plaintext."""
+"""Chooses the class of a control connection: plaintext, TLS with a pre-shared key, or TLS with certificates.
+
+A secure job, whose key has a guard, never uses plaintext.
+"""
 
 import socket
 

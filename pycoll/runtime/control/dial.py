@@ -1,4 +1,4 @@
-"""Connects to several control ports at once, so that one which is down or stopped delays nobody."""
+"""Connects to several control ports in parallel, so that one that is down or unresponsive causes no delay."""
 
 import errno
 import math
@@ -34,10 +34,10 @@ Tunnel = Callable[[socket.socket], socket.socket]
 class Call:
     """One non-blocking attempt to connect and authenticate.
 
-    It must be registered in a selector, with itself as the data, until advance() returns True.
-    place: as connect() takes it. If `key` is unknown, a callee on this machine gets a second to tell it, which is the
-    only wait; else it is the user's. caller: the rank and size that it says it has. inner: the listener, if the port is
-    a shared one. Raises OSError and ValueError.
+    It must be registered in a selector, with itself as the data, until advance() returns True. place: the socket
+    address. key: if its secret is not set, a callee on this machine is asked for it, which may block for a second;
+    failing that, the per-user key is used. caller: the rank and world size to send in the greeting. inner: the
+    listener's name, if the port is a shared one. Raises OSError and ValueError.
     """
 
     def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
@@ -137,17 +137,17 @@ def dial(
     tunnel: Tunnel | None = None,
     fallbacks: Sequence[str] = (),
 ) -> Connection:
-    """Returns a connection to whichever "host:port" or "key@host:port" authenticates first.
+    """Connects to the addresses in parallel, and returns the first connection that authenticates.
 
-    "/name" after the port names a listener behind a shared port.
+    addresses: each is "host:port" or "key@host:port"; "/name" after the port selects a listener behind a shared port.
+    seconds: the timeout, which asking a local callee for its key may exceed. caller: this process's rank and world
+    size. request: if given, it is sent on each connection, and the first to reply is returned. unless: a connection
+    that aborts the attempt with InterruptedError when it becomes readable. once: do not retry failed attempts. tunnel:
+    opens a tunnel if the address is a proxy's, and must enforce the timeout itself. fallbacks: addresses on other
+    networks, which are tried too if no connection is made at first.
 
-    seconds: may be exceeded by a Call's one wait.
-    caller: its rank and size. request: the first to reply to this wins. unless: raises InterruptedError when something
-    comes over that connection. once: a call that fails is not made again.
-    tunnel: if the address is a proxy's; it keeps to the seconds by itself.
-    fallbacks: addresses on other networks, which are called too if no connection is made at first.
-    Raises TimeoutError with the last reason; Refused if the only address has another key; Denied; with `once` any
-    OSError.
+    Raises TimeoutError with the last failure's reason, Refused if the only address has another key, Denied, and with
+    `once` any OSError.
     """
     deadline = time.monotonic() + seconds
     fall_back = time.monotonic() + min(_CONNECT_TIMEOUT, seconds / 2) if fallbacks else math.inf
@@ -288,7 +288,7 @@ class _Attempts:
             self.under_way[call] = address
 
     def advance(self, call: Call) -> Connection | None:
-        """Advances one attempt, and returns its connection if it has won. The caller then owns the connection."""
+        """Advances one attempt, and returns its connection if it has succeeded. The caller then owns the connection."""
         connection = call.connection
         try:
             if call in self._awaiting_reply:

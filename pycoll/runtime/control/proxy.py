@@ -84,7 +84,7 @@ def _matches(host: str, pattern: str) -> bool:
 def _first_variable(*names: str) -> tuple[str, str]:
     """Returns the name and value of the first non-empty variable, in lower or upper case.
 
-    For urllib, an empty https_proxy would unset HTTPS_PROXY.
+    urllib is not used for this, since there an empty https_proxy hides HTTPS_PROXY.
     """
     spellings = (spelling for name in names for spelling in (name, name.upper()))
     return next(((name, os.environ[name]) for name in spellings if os.environ.get(name)), ("", ""))

@@ -1,4 +1,4 @@
-"""Finds this machine's source address towards another host, and words the advice for unreachable hosts."""
+"""Finds this machine's source address towards another host, and holds the error advice for unreachable hosts."""
 
 import socket
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""A control connection whose ends show certificates. This is the one place that asks the guard what a caller may do."""
+"""A control connection with mutual TLS certificates. Only this module checks a caller's requests against the policy."""
 
 import socket
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ class SecureConnection(TlsConnection):
         return self.peer is not None
 
     def _check_callee(self) -> None:
-        """Raises unless the callee is a member, since what it sends may be a pickle."""
+        """Raises unless the callee is allowed to be a member of the job, since what it sends may be unpickled."""
         if denial := self._guard.denial(self.peer, ["join"]):
             raise Denied(f"it is no member: {denial.sentence}")
         if suspension := self._guard.suspension(self.peer):
@@ -55,7 +55,7 @@ class SecureConnection(TlsConnection):
         return name, body
 
     def permit(self, request: str) -> None:
-        """Raises Denied at the callee, and tells the caller, unless the caller may make that request now."""
+        """Checks that the caller may make this request now. If not, notifies the caller and raises Denied."""
         self._permit(requests.REQUESTS[self.service][request].actions)
 
     def check_issuer(self) -> None:
@@ -89,7 +89,7 @@ class SecureConnection(TlsConnection):
 
 
 class HttpsConnection(SecureConnection):
-    """Takes HTTP's GET for any path as the request "GET", and answers with text."""
+    """A minimal HTTPS server connection, which treats a GET of any path as the request "GET" and replies with text."""
 
     def advance_accept(self) -> bool:
         if not self._accept_tls():

@@ -82,12 +82,14 @@ def _listen(bound: socket.socket) -> None:
 
 
 class Listener:
-    """Offers a service of requests.py at a bound socket, which it owns. At a Unix socket, to this user and root only.
+    """Serves one service of requests.py on a bound socket, which it owns.
 
-    ended: called for each authenticated connection that has ended. shares_key: processes of this user on this
-    machine may ask for the key, unless the user gave it or the job is secure. is_brief: a caller that the handler has
-    not released within PEER_TIMEOUT is dropped, even if authenticated. also: sockets with the same TCP port at
-    other addresses, which set_accepting() leaves alone. Raises OSError and TransportError.
+    On a Unix socket, it accepts only this user and root.
+
+    ended: called for each authenticated connection that has ended. shares_key: processes of this user on this machine
+    may ask for the key, unless the user gave it or the job is secure. is_brief: a caller that the handler has not
+    released within PEER_TIMEOUT is dropped, even if authenticated. also: sockets with the same TCP port at other
+    addresses, which set_accepting() leaves alone. Raises OSError and TransportError.
     """
 
     def __init__(
@@ -163,7 +165,7 @@ def reply(caller: Connection, payload: bytes) -> None:
 
 
 def is_replying() -> bool:
-    """Whether a reply has yet to be handed to the kernel as a whole. The process's end would cut it off."""
+    """Whether part of a reply has not been written to its socket yet, and would be lost if the process exited."""
     return bool(_server.made and _server.made._unsent)
 
 
@@ -272,7 +274,7 @@ class _Server:
                 log.warning("%s: port %d failed while closing a connection: %r", listener.service, listener.port, error)
 
     def _write(self, connection: Connection, rest: memoryview) -> None:
-        """Sends what the socket takes now. The caller holds the lock."""
+        """Sends as much of `rest` as possible without blocking, and queues the remainder. The lock must be held."""
         try:
             with suppress(BlockingIOError):
                 rest = rest[connection.stream.send(rest) :]

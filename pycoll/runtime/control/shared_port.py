@@ -1,7 +1,8 @@
 """One TCP port for all listeners of a process, or of several processes of one user. See docs/reference/launching.md.
 
-Those processes all have the listening socket, so none depends on another. Whichever accepts a caller reads its prefix,
-and passes the descriptor to the Unix socket of the inner listener that the prefix names. No bytes are relayed.
+Those processes all have the listening socket, so none depends on another. The process that accepts a connection reads
+its first bytes, which name a listener behind the port (an "inner listener"), and passes the descriptor to that
+listener's Unix socket. No bytes are relayed.
 """
 
 import errno
@@ -124,7 +125,9 @@ _ports: PerProcess[_Ports] = PerProcess(lambda _: None)  # The control server cl
 
 
 def shared_port(settings: Ports) -> SharedPort:
-    """Returns this process's shared port: the first free one of the range, or else one that its user has open.
+    """Returns this process's shared port.
+
+    That is the first free port of the range, or else one that another process of the same user has open.
 
     Raises TransportError.
     """
@@ -177,7 +180,7 @@ def announced_hosts(settings: Ports) -> list[str]:
 
 
 def shortcut(family: int, place: Any) -> tuple[int, Any]:
-    """Replaces this machine's own external address by its local one, and returns any other address unchanged.
+    """Maps this machine's own external socket address to its local one, and returns any other address unchanged.
 
     Many routers do not route their external address back inside.
     """
@@ -196,7 +199,7 @@ def _open(settings: Ports, candidates: range) -> SharedPort:
     known, hosts = _ports.get(_Ports).open, announced_hosts(settings)
     if own := next((each for port, each in known.items() if port in candidates), None):
         return own
-    for obtain in (lambda port: _listen(_bound_host(settings), port), _borrow):
+    for obtain in (lambda port: _listen(_bound_host(settings), port), _get_shared_socket):
         for port in candidates:
             if listening := obtain(port):
                 shared = SharedPort(settings, listening, hosts)
@@ -218,7 +221,7 @@ def _listen(host: str, port: int) -> socket.socket | None:
     return listening
 
 
-def _borrow(port: int) -> socket.socket | None:
+def _get_shared_socket(port: int) -> socket.socket | None:
     """Returns the port's listening socket from another process of this user, or None."""
     for number in range(_MOST_SHARERS):
         with suppress(OSError), call_local(_sharer_socket_name(port, number), _SHARER_TIMEOUT) as sharer:
@@ -244,9 +247,10 @@ class DataPort(NamedTuple):
 
 
 def share(settings: Ports | None, adopt: Any) -> DataPort | None:
-    """Passes callers to a method, `adopt(fd)`, which then owns the descriptor, until the method's object is collected.
+    """Puts the data listener behind the shared port, and returns its address, or None if `settings` is None.
 
-    Returns None without settings. Raises TransportError.
+    adopt: a bound method that is called with the descriptor of each incoming connection, and then owns it. Forwarding
+    stops when the method's object is garbage-collected. Raises TransportError.
     """
     if settings is None:
         return None

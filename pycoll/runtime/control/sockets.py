@@ -49,7 +49,10 @@ def bind(host: str = "", port: int = 0) -> socket.socket:
 
 
 def bind_each(hosts: Sequence[str]) -> list[socket.socket]:
-    """Binds one ephemeral port at all hosts. Hosts that cannot be bound are left out, and if all fail it raises."""
+    """Binds the same ephemeral port on each of these local addresses, and returns the sockets.
+
+    Addresses that cannot be bound are skipped. Raises OSError if none can be.
+    """
     for _ in range(_PORT_ATTEMPTS):
         bound: list[socket.socket] = []
         failures: list[OSError] = []
@@ -66,7 +69,7 @@ def bind_each(hosts: Sequence[str]) -> list[socket.socket]:
 
 
 def bind_local(name: str) -> socket.socket:
-    """Returns a Unix socket in the abstract namespace, whose name goes when the process does. Raises OSError."""
+    """Returns a Unix socket bound to `name` in the abstract namespace, which leaves no file behind. Raises OSError."""
     with ExitStack() as failure:
         bound = failure.enter_context(socket.socket(socket.AF_UNIX))
         bound.bind(f"\0{name}")
@@ -75,10 +78,10 @@ def bind_local(name: str) -> socket.socket:
 
 
 def free_port() -> int:
-    """Returns a port that the kernel gives to nobody else for a minute.
+    """Returns a free TCP port, which the kernel will not assign to another socket for a minute.
 
-    Its listener needs SO_REUSEADDR, which bind() sets.
-    A connection in TIME_WAIT holds it, so there is nothing to close, and any process can be that listener.
+    A connection in TIME_WAIT reserves the port, so there is nothing to close, and any process can listen on it. The
+    listener needs SO_REUSEADDR, which bind() sets.
     """
     with bind() as probe:
         port = probe.getsockname()[1]
@@ -91,9 +94,10 @@ def free_port() -> int:
 
 
 def master_port(host: str) -> int:
-    """Returns a port for a job at `host`. It cannot be held, since the job's program may bind it without SO_REUSEADDR.
+    """Returns a free port to use as MASTER_PORT for a job whose rank 0 is at `host`.
 
-    So where no firewall matters, it is above the ephemeral ports, and differs between launchers that run together.
+    The port cannot be reserved, since the job's program may bind it without SO_REUSEADDR. So for a loopback host, where
+    no firewall matters, it is chosen above the ephemeral ports, and differs between concurrent launchers.
     """
     with suppress(OSError):
         own = os.getpid() + 1009 * Path("/proc/self/ns/pid").stat().st_ino
@@ -116,12 +120,12 @@ def is_own(host: str) -> bool:
 
 
 def key_socket_of(port: int, inner: str = "") -> str:
-    """Returns the name of the Unix socket that gives a job's user the key of a TCP port, or of an inner listener."""
+    """Returns the name of the Unix socket at which the job's user can fetch the key of a TCP port or inner listener."""
     return f"pycoll-key-{port}" + f"-{inner}" * bool(inner)
 
 
 def inner_socket_of(port: int, inner: str) -> str:
-    """Returns the name of the Unix socket at which an inner listener takes the callers of a shared port."""
+    """Returns the name of the Unix socket through which a shared port passes connections to the listener `inner`."""
     return f"pycoll-port-{port}-{inner}"
 
 
@@ -153,9 +157,9 @@ def receive_socket(local: socket.socket) -> tuple[socket.socket, bytes]:
 
 
 def allow_descriptors(more: int) -> int:
-    """Raises the soft limit, as far as the hard one allows, so that this process can open so many more.
+    """Raises the soft limit on file descriptors, within the hard limit, so that this process can open `more` more.
 
-    Returns how many of them it cannot open.
+    Returns how many of these it still cannot open.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used, is_known = soft, False

@@ -84,10 +84,10 @@ class TlsConnection(Connection):
         return True
 
     def _check_callee(self) -> None:
-        """Raises OSError if the callee is not acceptable after the handshake. Here, every holder of the key is."""
+        """A hook for subclasses, which raise OSError to reject the callee after the TLS handshake."""
 
     def _check_caller(self) -> None:
-        """Raises OSError if the caller is not acceptable after the handshake. Here, every holder of the key is."""
+        """A hook for subclasses, which raise OSError to reject the caller after the TLS handshake."""
 
     def _accept_tls(self) -> bool:
         if self._tls is None:

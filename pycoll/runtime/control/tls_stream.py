@@ -1,4 +1,4 @@
-"""The core's TLS over a socket, with the socket's own methods and timeout."""
+"""A socket-like wrapper around the C++ core's TLS, which honours the underlying socket's timeout."""
 
 import select
 import socket
@@ -34,9 +34,9 @@ class TlsStream:
         return self._call_tls(self._tls.shake_hands)
 
     def read_into(self, view: memoryview) -> int | None:
-        """Reads without blocking, and returns the count, or None if no data are there.
+        """Reads without blocking, and returns the number of bytes, or None if no data is available.
 
-        A short read drains the stream.
+        A read that does not fill `view` has consumed all available data.
         """
         return self._call_tls(self._tls.read_into, view)
 

@@ -47,7 +47,7 @@ def open_tunnel(proxy: ProxyUrl, host: str, port: int, deadline: float, connecte
 
 
 def _connect_by_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
-    """Sends an HTTP CONNECT. It avoids python-socks, which takes the first packet for the whole response.
+    """Sends an HTTP CONNECT, without python-socks, which assumes that the first packet holds the whole response.
 
     Errors leave out the proxy's own text, because it may quote the credentials.
     """

@@ -17,7 +17,7 @@ _DAEMONS = (b"prte", b"orte", b"mpirun", b"mpiexec", b"hydra_pmi_proxy", b"slurm
 
 
 def is_importing_script() -> bool:
-    """Whether a child of multiprocessing is still importing the script, which it then makes the main module."""
+    """Whether this is a multiprocessing child that is still importing the parent's script."""
     script = sys.modules.get("__mp_main__")
     return script is not None and script.__name__ == "__mp_main__" and script is not sys.modules["__main__"]
 
@@ -33,7 +33,7 @@ def is_fork() -> bool:
 
 
 def is_child_of_script() -> bool:
-    """Whether multiprocessing has started this process, or a Python program that has the same rank of MPI."""
+    """Whether this process was started by multiprocessing, or by a Python program that has the same MPI rank."""
     if is_child_of_multiprocessing():
         return True
     if name := next((name for name in MPI_RANKS if name in os.environ), None):
@@ -56,7 +56,7 @@ def spawn_index() -> int | None:
 
 
 def is_set_outside_mpi(name: str) -> bool:
-    """Whether mpirun or srun is nearer to this process than any launcher that has set this variable."""
+    """Whether the environment variable was set outside mpirun or srun, and not by a launcher nested inside them."""
     with suppress(OSError):
         for process in ancestors():
             if _is_daemon(process):
@@ -75,7 +75,10 @@ def ancestors() -> Iterator[Path]:
 
 
 def has_same(process: Path, name: str) -> bool:
-    """Whether a process was started with the value that a variable has here. Raises OSError."""
+    """Whether an environment variable had this process's value when `process` started. Raises OSError.
+
+    process: the other process's folder in /proc.
+    """
     return os.fsencode(f"{name}={os.environ[name]}") in (process / "environ").read_bytes().split(b"\0")
 
 

@@ -1,4 +1,4 @@
-"""Says which ranks were chosen where launchers, or a launcher and torch's default group, disagree.
+"""Warns when nested launchers, or a launcher and torch's default group, disagree on the rank or the world size.
 
 situation                                                               pycoll uses
 the inner job has fewer ranks than the MPI launcher has tasks           the inner job
@@ -21,7 +21,7 @@ _REMEDY = "call init() after init_process_group(), or set RANK, WORLD_SIZE, MAST
 
 
 def refuse_shared_rank() -> None:
-    """Raises TransportError if this process and its siblings would all take their parent's rank of MPI or Slurm."""
+    """Raises TransportError if children of torch.multiprocessing.spawn would share their parent's MPI or Slurm rank."""
     job = find_job()
     size = launcher.mpi_size() if launcher.mpi_launcher() else job and job.size
     if (size or 1) > 1 and not (job and job.launcher == BY_RANK) and (index := ancestors.spawn_index()):
@@ -52,14 +52,18 @@ def report_launchers(rank: int, size: int) -> None:
 
 
 def report_group(rank: int, size: int) -> None:
-    """Warns if torch's default group disagrees with a world that was not made from it."""
+    """Warns if torch's default group has another rank or size than a pycoll world that was not created from it."""
     if (dist := launcher.torch_group()) and (size == dist.get_world_size() or dist.get_rank() == 0):
         choice = "keeping the launcher's ranks" if size > 1 else "staying alone, since init() came before that group"
         _report_difference((rank, size), (dist.get_rank(), dist.get_world_size()), "torch's default group has", choice)
 
 
 def _report_difference(own: tuple[int, int], other: tuple[int, int], source: str, choice: str) -> None:
-    """Warns if two (rank, size) pairs differ. Only the ranks whose numbers differ can notice another order."""
+    """Warns if pycoll's (rank, size) pair `own` differs from `other`.
+
+    source: where `other` comes from. choice: what pycoll does about it. Both are parts of the message. If only the rank
+    order differs, only the ranks whose numbers differ can notice.
+    """
     if own[1] != other[1]:
         _warn_once(f"pycoll has {counted(own[1], 'rank')}, but {source} {other[1]}; {choice}")
     elif own[0] > other[0]:

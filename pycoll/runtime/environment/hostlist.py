@@ -36,7 +36,7 @@ _IGNORED = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose th
 class Host:
     """One entry of a host list.
 
-    name: as ssh takes it, so an IPv6 address has no brackets. slots: None if the entry states none.
+    name: in the form that ssh accepts, so an IPv6 address has no brackets. slots: None if the entry states none.
     """
 
     name: str

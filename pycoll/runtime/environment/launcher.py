@@ -41,7 +41,10 @@ def mpi_rank() -> int | None:
 
 
 def group_is_innermost() -> bool:
-    """Whether the program has started the ranks of torch's default group itself, inside any launcher's tasks."""
+    """Whether the program itself spawned the ranks of torch's default group, for example with multiprocessing.
+
+    They are then child processes of the tasks that a launcher started, if there is one.
+    """
     from .job import BY_RANK, find_job  # Without MPI, torch's backend needs no parser of launchers and hosts.
 
     if (group := default_group()) is None:
@@ -58,7 +61,10 @@ def group_is_innermost() -> bool:
 
 
 def inner_launcher() -> str:
-    """Names what started this job's ranks inside an MPI launcher's tasks; "" if the tasks are the ranks."""
+    """Returns the name of the launcher nested inside an MPI launcher's tasks that started this job's ranks.
+
+    Returns "" if the tasks themselves are the ranks, or if there is no MPI launcher.
+    """
     from .job import BY_RANK, find_job
 
     if not mpi_launcher():
@@ -67,7 +73,7 @@ def inner_launcher() -> str:
         return "the program"
     job = find_job()
     if job and job.launcher == BY_RANK:  # mpirun starts its daemons by srun, whose variables therefore never count.
-        if mark := _mark_of_torchrun():
+        if mark := _torchrun_variable():
             return "" if ancestors.is_set_outside_mpi(mark) else "torchrun"
         if ancestors.is_child_of_script():
             return "the program"
@@ -123,19 +129,19 @@ def torch_group() -> ModuleType | None:
 
 
 def has_store() -> bool:
-    """True if torchrun keeps a store, at MASTER_ADDR:MASTER_PORT, that the ranks it has started can meet at."""
+    """Whether torchrun's agent hosts a TCPStore at MASTER_ADDR:MASTER_PORT for its ranks' rendezvous."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True" and "MASTER_PORT" in os.environ
 
 
 def by_torchrun() -> bool:
     """Whether torchrun has started this process or an ancestor."""
-    return bool(_mark_of_torchrun())
+    return bool(_torchrun_variable())
 
 
-def _mark_of_torchrun() -> str:
-    """Returns the name of the variable that reveals torchrun, or "".
+def _torchrun_variable() -> str:
+    """Returns the name of an environment variable that shows that torchrun started this process, or "".
 
-    `pycoll run` sets the same variables, except that of the store.
+    `pycoll run` sets torchrun's variables too, except TORCHELASTIC_USE_AGENT_STORE.
     """
     mark = "TORCHELASTIC_USE_AGENT_STORE" if "PYCOLL_RUN_DIR" in os.environ else "TORCHELASTIC_RUN_ID"
     return mark if mark in os.environ else ""
@@ -156,12 +162,15 @@ _SIZES = (
 
 
 def later_rank(names: tuple[str, ...] = ("RANK", "PMIX_RANK", "PMI_RANK")) -> str | None:
-    """Returns the first of these variables that gives this process a rank above 0."""
+    """Returns the name of the first of these environment variables that holds a rank above 0, or None."""
     return next((name for name in names if os.environ.get(name, "").lstrip("0").isdigit()), None)
 
 
 def refuse_to_be_alone() -> None:
-    """Raises TransportError if the environment speaks of other ranks. WORLD_SIZE=1 says that there are none."""
+    """Raises TransportError if this process is about to run alone although the environment indicates other ranks.
+
+    WORLD_SIZE=1 turns the check off.
+    """
     if os.environ.get("WORLD_SIZE") == "1":
         return
     found = next((name for name in _SIZES if os.environ.get(name, "1") not in ("", "0", "1")), None)
@@ -273,9 +282,10 @@ def has_world_link() -> bool:
 
 
 def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
-    """Returns an _mpi.Link that has the ranks of an MPI communicator. Collective over them.
+    """Returns an _mpi.Link that covers the ranks of an MPI communicator. Collective over these ranks.
 
-    A link lives as long as its process, so it is used again. All its ranks have made it, and so choose the same one.
+    Links live as long as the process, so an existing one is reused if possible. All ranks of a link have created it
+    together, and so choose the same one.
     """
     known = [_link, *_links] if _link else _links
     return next((link for link in known if link.covers(handle)), None) or _new_link(mpi, handle, settings)

@@ -1,4 +1,4 @@
-"""The rate and the round trip of a job's slowest link, by which it chooses algorithms."""
+"""The bandwidth and round-trip time of a job's slowest link, from which pycoll chooses collective algorithms."""
 
 import math
 from contextlib import suppress
@@ -8,7 +8,7 @@ from ...base.quantities import parse_rate, parse_seconds
 from ...errors import InvalidArgument
 
 _MBIT = 1e6 / 8
-FASTEST = 4096 * _MBIT  # Faster links choose alike, and a short probe would only time the processors.
+FASTEST = 4096 * _MBIT  # Faster links get the same algorithms, and a short probe would only time the processors.
 # Over a long round trip TCP needs seconds to show a rate. Too low a guess costs a call one latency, whereas too high a
 # one can multiply its bytes.
 _ASSUMED_RATE = 16 * _MBIT

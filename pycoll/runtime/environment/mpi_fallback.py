@@ -1,6 +1,6 @@
 """Falls back to the TCP rendezvous for ranks that an MPI launcher has started, but whose MPI pycoll cannot load.
 
-A job that leaves a fast network unused, for this reason or another, says why.
+It also warns when a job leaves a fast network unused, for this or any other reason.
 """
 
 import os

@@ -42,9 +42,10 @@ _ABI_SYMBOLS = {"ompi_mpi_comm_world": OPEN_MPI, "MPIR_Dup_fn": MPICH}
 
 
 class Library(NamedTuple):
-    """An MPI shared library. file: as the system's loader takes it. vendor: whose ABI it has, "" if an unknown one.
+    """An MPI shared library.
 
-    name: the product, such as MVAPICH. details: all that MPI_Get_library_version says.
+    file: its name or path, for dlopen(). vendor: the MPI whose ABI it has, or "" if that is unknown. name: the product,
+    such as MVAPICH. details: the full text of MPI_Get_library_version.
     """
 
     file: str
@@ -80,9 +81,10 @@ def find_mpirun() -> str | None:
 
 @cache
 def load(started: str | None) -> tuple[ModuleType, Library]:
-    """Returns pycoll's module for the MPI here, and the library. started: the MPI that launched this process, if any.
+    """Loads the MPI library, and returns pycoll's extension module for it and the library's description.
 
-    Raises TransportError with one sentence that says what does not fit and, after a semicolon, the remedy.
+    started: the MPI that launched this process, if any. Raises TransportError with a message of the form "cause;
+    remedy".
     """
     built = built_for()
     wanted = [started] if started in PACKAGES else list(built)
@@ -179,7 +181,10 @@ def _defining_file(scope: ctypes.CDLL) -> str:
 
 
 def _find_library(vendors: list[str]) -> Library:
-    """Returns the MPI library that is loaded already, since a second one would not work, or else the nearest one."""
+    """Returns the MPI library that is loaded already, since a second one would not work, or else searches for one.
+
+    The search tries PYCOLL_LIBMPI if it is set, and otherwise mpirun's installation and then the loader's path.
+    """
     if library := loaded_library():
         return library
     named, reasons = named_mpi_library(), []

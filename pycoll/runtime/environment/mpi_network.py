@@ -100,9 +100,10 @@ def _mpich_network(library: Library) -> str:
 
 
 def _with_detail(layer: str, provider: str = "") -> str:
-    """Returns the layer's name with its provider or its open RDMA devices.
+    """Returns the name of MPI's network layer, for UCX and libfabric with the provider or the open RDMA devices.
 
-    UCX and libfabric cannot be asked what they chose, but a setting may leave no choice, and RDMA needs a device.
+    These two cannot be asked what they chose. But FI_PROVIDER may allow only one provider, and RDMA needs an open
+    device.
     """
     if layer not in ("ucx", "ofi"):
         return layer

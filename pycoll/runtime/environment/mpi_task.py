@@ -1,7 +1,7 @@
 """Decides whether a child of an MPI launcher's task may initialize MPI in the task's place.
 
-A task can do so only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries in turn, so
-a fork leaves a file, by which later processes of its task know to do without MPI.
+A task can initialize MPI only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries one
+after another, so a forked child leaves a marker file, which tells the task's later processes not to use MPI.
 
 The child needs PMIx or must be a fork, torchrun must have no --max-restarts, and the parent must not have loaded MPI.
 PYCOLL_TRANSPORT=mpi skips these checks. A fork under `pycoll run` gets no MPI with --ulfm off or --transport tcp, or
@@ -16,15 +16,15 @@ from . import ancestors, launcher
 
 
 def can_start_mpi(transport: str) -> bool:
-    """Whether this process may initialize MPI, which neither its parent nor a restart may then do as well.
+    """Whether this child process may initialize MPI for its task.
 
-    transport: the value of that setting.
+    It may not if its parent or a restarted process might also do so. transport: the value of PYCOLL_TRANSPORT.
     """
     env = os.environ
     if is_used_up() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
         return False
     # A fork may be terminated before it finalizes MPI, as a pool's workers are, and that must not abort the job.
-    if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and _launcher_survives()):
+    if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and _launcher_tolerates_failures()):
         return False
     with suppress(OSError):
         parent = next(ancestors.ancestors())
@@ -44,7 +44,7 @@ def mark_used() -> None:
 
 
 def is_used_up() -> bool:
-    """Whether another process of this task has used up its rank of MPI."""
+    """Whether another process of this MPI task has already initialized MPI, so that this process must not."""
     return not launcher.is_mpi_running() and (file := _marker_file()) is not None and file.exists()
 
 
@@ -55,6 +55,6 @@ def _marker_file() -> Path | None:
     return Path(folder, name) if os.access(folder, os.W_OK) else None
 
 
-def _launcher_survives() -> bool:
+def _launcher_tolerates_failures() -> bool:
     ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
     return ulfm == "1" or ("PYCOLL_RUN_DIR" in os.environ and ulfm != "0")

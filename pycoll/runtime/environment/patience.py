@@ -7,7 +7,7 @@ from .settings import Settings
 _SUSPICION_SECONDS = {"tcp": 0.25, "mpi": 4.0}  # seconds after which silence is reported
 # A job that ends at a loss waits for its timeout, clamped to these seconds.
 _SHORTEST_TIMEOUT, _LONGEST_TIMEOUT = 60.0, 1800.0
-_SURVIVOR_TIMEOUT = 2.5  # seconds that a majority waits before it goes on
+_SURVIVOR_TIMEOUT = 2.5  # seconds that a majority waits before it continues without a rank
 
 
 class Limits(NamedTuple):
@@ -18,9 +18,10 @@ class Limits(NamedTuple):
 
 
 class Patience(NamedTuple):
-    """The timeouts of a group that survives losses: seconds for a stopped local rank, and for a silent remote one.
+    """The failure-detection timeouts of a group that continues after losing ranks.
 
-    needs_quorum: ranks that are too few to go on wait for the others until their timeout.
+    stopped: seconds until a stopped process on this node counts as lost. silent: the same for a remote rank without
+    heartbeats. needs_quorum: a partition without a quorum waits for the other ranks until its operation times out.
     """
 
     stopped: float

@@ -1,7 +1,7 @@
 """The files through which ranks report their state to `pycoll run`.
 
-An exit code is not enough, since a rank may exit with 0 and leave others waiting for it.
-Each rank writes down how far it is, in a file of the folder that `pycoll run` has named. Other launchers name none.
+An exit code is not enough, since a rank may exit with 0 and leave others waiting for it. Each rank records its
+progress, in a file of the folder that `pycoll run` has named. Other launchers name none.
 """
 
 import os
@@ -48,7 +48,8 @@ def note_member(number: int | None) -> None:
 def note_change(own: int, lost: Iterable[int], joined: Iterable[int]) -> None:
     """Records that these members have left or joined the job. own: this rank's member number.
 
-    A group that numbers its ranks in another way than the launcher knows is not the job.
+    Nothing is recorded unless `own` is the member number that the launcher has for this rank, since the group is then
+    not the launcher's job.
     """
     with suppress(OSError, ValueError):
         if (file := own_file("member")) and member_of(file.parent, int(file.suffix[1:])) == own:

@@ -1,4 +1,4 @@
-"""The names of all settings in the environment, and the parsing that Python does once when a world is made."""
+"""The names of all PYCOLL_* environment variables, and their parsing into Settings when a world is created."""
 
 from __future__ import annotations
 
@@ -115,23 +115,33 @@ _LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to
 class Settings:
     """The settings of a communicator.
 
-    transport: "auto", "shm", "mpi" or "tcp". algo: a name or None. rules: the tuning table.
-    timeout: seconds that an operation may take. heartbeat: seconds that a rank may give no sign of life; None: the
-    default of patience.py. interface: names of the network interfaces for TCP, with commas; "": any.
+    transport: "auto", "shm", "mpi" or "tcp".
+    algo: a name or None.
+    rules: the tuning table.
+    timeout: seconds that an operation may take.
+    heartbeat: seconds without a heartbeat until a rank counts as lost; None: the default of patience.py.
+    interface: names of the network interfaces for TCP, with commas; "": any.
     interfaces: those across which data are striped.
-    spreads: data are striped across those of `interface`, as far as all ranks have them. key: the job's key.
-    join: addresses of members of a job under way, one of whom lets this process in.
-    weight: this rank's votes on which side of a partition goes on. job: the rendezvous of restarted ranks.
-    join_port: the port of this rank's join server before it rejoined. ports: the settings of its shared port, if any.
-    job_id: the id that the user gave. directed: `join` comes from a redirect at the rendezvous address.
-    expects_losses: ranks go on when one is lost, so the timeouts for a silent or stopped rank are shorter.
+    spreads: also stripe across the interfaces in `interface` that all ranks have.
+    key: the job's key.
+    join: addresses of members of a running job that this process is to join.
+    weight: this rank's votes in the quorum after a network partition.
+    job: the rendezvous address, at which restarted ranks find the job.
+    join_port: the port of this rank's join server before it rejoined.
+    ports: the settings of its shared port, if any.
+    job_id: the id that the user gave.
+    directed: `join` comes from a redirect at the rendezvous address.
+    expects_losses: the job continues when a rank is lost, so the timeouts for a silent or stopped rank are shorter.
     later_timeout: what replaces `timeout` once the group is made, if anything does.
-    tentative: the group may be given up unused, so a new link does not linger.
+    tentative: the group may be discarded unused, so closing a new TCP link does not wait for its data to arrive.
     lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
-    cuda_mpi: whether MPI is tried with the memory of CUDA devices; None: if it says that it takes that. refusal: the
-    error in these settings, or "", which make_group() raises on all ranks. warning: a message that it logs on
-    rank 0, or "". invariant: sums follow one tree. site, sites, site_speedup: see sites.py.
-    message_buffer: bytes that a rank holds of messages that have no receive yet. speed: of the link, if pinned.
+    cuda_mpi: whether to pass CUDA memory to MPI; None: only if MPI reports that it is CUDA-aware.
+    refusal: the error in these settings, or "", which make_group() raises on all ranks.
+    warning: a message that make_group() logs on rank 0, or "".
+    invariant: sums use a fixed order of additions (PYCOLL_INVARIANT).
+    site, sites, site_speedup: see sites.py.
+    message_buffer: bytes that a rank holds of messages that have no receive yet.
+    speed: the link speed, if PYCOLL_LINK sets it.
     avoids_mpi: an MPI has started the ranks, but the user has not chosen it to carry data between machines.
     """
 
@@ -176,7 +186,7 @@ class Settings:
     ) -> Settings:
         """Reads the settings. Arguments override PYCOLL_TIMEOUT and PYCOLL_TRANSPORT, and variables override defaults.
 
-        interface: Gloo's list, which counts where the environment names none.
+        interface: Gloo's network interfaces, which are used if neither PYCOLL_INTERFACE nor PYCOLL_INTERFACES is set.
         """
         key = job_key()  # An error in a secure job's key cannot be sent to the other ranks, so it is raised here.
         if key.guard:
@@ -373,7 +383,7 @@ def imposed_codec() -> str | None:
 
 
 def on_divergence() -> str:
-    """Returns the reaction to diverged replicas: "raise" or "off". Raises InvalidArgument."""
+    """Returns PYCOLL_REPLICA_CHECK, the action when replicas diverge: "raise" or "off". Raises InvalidArgument."""
     return variables.choice("PYCOLL_REPLICA_CHECK", ("raise", "off"), {"0": "off", "1": "raise"}) or "raise"
 
 

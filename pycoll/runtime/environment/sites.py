@@ -52,7 +52,7 @@ def _entries(site: str) -> tuple[str, ...]:
 
 
 def own_entries(listed: Listed, *ranks: int) -> list[str]:
-    """Returns the entries that match this host or these ranks, in order of precedence."""
+    """Returns the entries of PYCOLL_SITES (`listed`) that match this host or these ranks, in order of precedence."""
     if not listed:
         return []
     host, entries = socket.gethostname().lower(), set(chain(*listed))
@@ -82,7 +82,7 @@ def warn_of_unmatched(listed: Listed, matched: set[str]) -> None:
 
 @cache
 def warn_of_case(names: frozenset[str]) -> None:
-    """Warns once of names that were probably meant to be one."""
+    """Warns once if site names differ only in case, and so were probably meant to be the same."""
     counts = Counter(name.casefold() for name in names)
     if similar := sorted(name for name in names if counts[name.casefold()] > 1):
         log.warning("the site names %s differ only in case, and count as different sites", _quoted(similar))
@@ -103,9 +103,11 @@ def _quoted(names: list[str]) -> str:
 
 
 def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int], speedup: float = math.inf) -> str:
-    """Returns the PYCOLL_SITES setting for these sites: by hosts, or by ranks if a host name occurs in several.
+    """Formats these sites as a "PYCOLL_SITES=..." setting that reproduces them.
 
-    It has the speedup, unless one or two slow hosts are all that lies outside one site: no codec then depends on it.
+    It lists host names, or ranks if a host name occurs in several sites. The speedup is appended if it is finite,
+    unless the job is small and only one or two single hosts lie outside the largest site, since no codec then depends
+    on it.
     """
     has_unique_names = len(set(zip(site_of, hosts, strict=True))) == len(set(hosts))
     sites: dict[int, dict[str, None]] = {}

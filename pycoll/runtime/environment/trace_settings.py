@@ -19,8 +19,8 @@ class TraceSettings:
     events: the capacity of a communicator's event ring. timeline: the file written at the job's end. metrics: the host
     and first port for Prometheus. flight_dir: None means the user's cache. run_dir: the folder of the `pycoll run` that
     started the rank. breakdown: that command wants a breakdown of the time. interface, ports: the same as for the
-    transports. metrics_key: the key whose guard protects the metrics, unless they are public. monitors: the process
-    gets an observer.
+    transports. metrics_key: the key whose guard protects the metrics, unless they are public. monitors: whether
+    monitoring is on (PYCOLL_MONITOR).
     """
 
     events: int = 4000

@@ -40,7 +40,7 @@ def flag(name: str) -> bool | None:
 
 
 def flag_or_auto(name: str) -> str | None:
-    """Returns "on", "off" or "auto", and takes every spelling of a flag."""
+    """Returns the variable as "on", "off" or "auto", or None if it is unset. It accepts 1, false and so on too."""
     return choice(name, ("on", "off", "auto"), {word: "on" if is_on else "off" for word, is_on in _FLAGS.items()})
 
 
@@ -67,9 +67,9 @@ def seconds(name: str, default: float) -> float:
 
 
 def checked_seconds(what: str, given: Any) -> float:
-    """Returns seconds from a number above 0, which may be infinite, or from a duration as text.
+    """Converts a number or a duration such as "500ms" to seconds, which must be above 0 and may be infinite.
 
-    It also checks arguments that override a variable.
+    what: the variable, or the argument that overrides it, for the error message.
     """
     try:
         number = parse_seconds(given) if isinstance(given, str) else float(given)
@@ -83,7 +83,10 @@ def checked_seconds(what: str, given: Any) -> float:
 
 
 def file_name(name: str) -> str:
-    """Returns the variable as a file name with ~ expanded, which service managers, containers and quotes do not do."""
+    """Returns the variable as a file name, with ~ expanded.
+
+    Service managers, container runtimes and quoted shell values leave the ~ unexpanded.
+    """
     exact = os.environ.get(name, "")
     return os.path.expanduser(exact if os.path.lexists(exact) else exact.strip())  # noqa: PTH111 (never raises)
 

@@ -1,1 +1,1 @@
-"""Changes a group's members: survivors, newcomers, confirmation and recovery."""
+"""Changes a group's membership: removes failed ranks, admits new ones, and repeats interrupted operations."""

@@ -1,4 +1,4 @@
-"""Backs off newcomers whose join has failed, so that they do not hold up the members again and again."""
+"""Exponential backoff for processes whose attempt to join has failed, so that they do not keep delaying the job."""
 
 import time
 from collections.abc import Sequence
@@ -29,9 +29,10 @@ class Backoff:
         return self._failures.get(name, Failure())
 
     def note_failure(self, names: Sequence[str], seconds: float, why: str) -> None:
-        """Starts a pause of twice the `seconds` that the failed join took, which doubles with each further failure.
+        """Records a failed join for each of the named newcomers, and starts its backoff.
 
-        It is half of that if there were several newcomers, most of whom will have done nothing wrong.
+        The first backoff is twice the `seconds` that the join took, and each further failure doubles it. It is halved
+        if several newcomers tried together, since most of them will not be at fault.
         """
         for name in set(names):
             times = self._failures.pop(name, Failure()).times + 1

@@ -1,4 +1,4 @@
-"""Copies of arrays that an operation may leave half changed."""
+"""Backups of arrays that a failed collective may leave partly overwritten."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -25,7 +25,9 @@ class ArrayBackups:
     def keep(self, arrays: Sequence[Any], timeout: float = 300.0) -> None:
         """Copies the arrays' contents. timeout: for copying a device array that has no stream."""
         # A tensor without storage cannot be copied, and the operation refuses it.
-        self._arrays = [_writable(array) for array in arrays if not _is_foreign(array) and not lacks_storage(array)]
+        self._arrays = [
+            _writable(array) for array in arrays if not _is_from_other_library(array) and not lacks_storage(array)
+        ]
         copies = self._copies
         self._copies = []
         for i, array in enumerate(self._arrays):
@@ -36,7 +38,7 @@ class ArrayBackups:
                 _copy_into(copy, array)
             self._copies.append(copy)
         self._backups = []
-        for array in filter(_is_foreign, arrays):
+        for array in filter(_is_from_other_library, arrays):
             with suppress(InvalidArgument):  # What cannot be written cannot change either.
                 self._backups.append(Backup(array, timeout))
 
@@ -64,7 +66,7 @@ def overlap(one: Any, other: Any) -> bool:
     return True  # Overlap cannot be ruled out.
 
 
-def _is_foreign(array: Any) -> bool:
+def _is_from_other_library(array: Any) -> bool:
     """Whether an array is from a library other than NumPy and torch. Those have no common way to copy."""
     if isinstance(array, np.ndarray) or torch_of(array):
         return False

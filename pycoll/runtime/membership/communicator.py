@@ -1,4 +1,4 @@
-"""The communicator interface that this package needs. comm/ has the class, and imports this package."""
+"""The communicator Protocol that this package uses. It cannot import the real class, since comm/ imports it."""
 
 from collections.abc import Collection
 from typing import Any, Protocol
@@ -10,7 +10,7 @@ from ..messages import communicator
 
 
 class Communicator(communicator.Communicator, Protocol):
-    """The communicator as this package sees it, including the only private names that it may use."""
+    """The members of pycoll.Communicator that this package uses, including all private ones that it may access."""
 
     _settings: Settings
     _roster: Roster

@@ -1,8 +1,9 @@
-"""A barrier that all survivors of a loss pass, or none. docs/internals/membership.md says why that holds.
+"""A fault-tolerant barrier: if a rank is lost during it, either all survivors pass it or none does.
 
-It has two phases. After the first, a rank knows that all have arrived, and after the second, that all know this.
-Ranks that are interrupted in either phase ask each other whether any of them has passed the first. They do so on a
-spare communicator, which all other ranks close before they wait for survivors. So those need not answer.
+It has two phases. After the first, a rank knows that all have arrived, and after the second, that all know this. Ranks
+that are interrupted in either phase ask each other whether any of them has passed the first. They do so on a spare
+communicator. The other ranks close their spare before they wait for survivors, so they need not answer.
+docs/internals/membership.md explains why this is correct.
 """
 
 import time
@@ -30,9 +31,9 @@ _give_up_count = 0  # how often give_up_spares() has run
 
 
 def confirm(comm: Communicator) -> None:
-    """Waits for all ranks, and then either returns on all survivors or raises the loss on all of them. Collective.
+    """Runs a barrier that either returns on all surviving ranks, or raises on all of them if a rank is lost.
 
-    Where it returns in spite of a loss, the communicator's next operation raises that.
+    If it returns although a rank was lost, the communicator's next operation raises the error.
     """
     if comm.size == 1:
         return
@@ -57,16 +58,16 @@ def confirm(comm: Communicator) -> None:
 
 
 def give_up_spare(comm: Communicator) -> None:
-    """Closes a communicator's spare, so that nobody waits for this rank's answer about past confirmations.
+    """Closes the spare communicator that confirm() keeps for `comm`, so that no rank waits for this one there.
 
-    The next confirmation makes a new spare.
+    The next confirm() creates a new spare.
     """
     if spare := _spares.pop(comm, None):
         spare.comm.close()
 
 
 def give_up_spares() -> None:
-    """Closes the spares of all communicators of this process."""
+    """Closes all spare communicators that confirm() keeps in this process."""
     global _give_up_count
     _give_up_count += 1
     with suppress(KeyError):  # No spare is left.
@@ -85,9 +86,9 @@ def _make_spare(comm: Communicator) -> _SpareCommunicator:
 
 
 def _highest_confirmation(comm: Communicator, spare: _SpareCommunicator) -> int:
-    """Returns the highest `known` among the interrupted ranks, or 0 if they decide without this rank.
+    """Asks the interrupted ranks for the highest confirm() call that any of them knows all ranks to have reached.
 
-    It uses up the spare.
+    Returns that call's number, or 0 if the others decide without this rank. The spare cannot be used afterwards.
     """
     give_up_spares()
     deadline = time.monotonic() + comm.timeout / 2  # Others may be waiting in shrink() already.

@@ -1,4 +1,4 @@
-"""A member's directory of the others' join addresses and initial ranks, by which lost ranks find their way back."""
+"""A member's table of the other members' join addresses and initial ranks, which lets lost ranks rejoin the job."""
 
 import json
 import socket
@@ -32,10 +32,10 @@ def _host_of(address: str) -> str:
 
 
 class Directory:
-    """The directory kept by the member whose join server is at `address`.
+    """One member's table of all members' join addresses and initial ranks.
 
-    job: what that member was started as, if the ranks met at rank 0.
-    routes: all numeric addresses of that server.
+    address: that of this member's join server. job: the rank and rendezvous address with which it was started, if the
+    job used rank 0's TCP rendezvous. routes: all numeric addresses of its join server.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Directory:
         return [card.address for card in self._cards.values() if card.address != self._own.address]
 
     def hosts(self) -> dict[str, tuple[str, Sequence[str]]]:
-        """Returns the name and the routes of each host's first member.
+        """Returns, by host id, a description of the host's first member and that member's join addresses.
 
         Before the first grow(), only this member is known.
         """
@@ -90,9 +90,10 @@ class Directory:
         return first.address == self._own.address
 
     def update(self, members: Sequence[int]) -> None:
-        """Keeps only these members' entries.
+        """Removes the entries of all but these members, and starts or stops the redirect server.
 
-        While an initial rank is missing, the rendezvous address redirects to them.
+        That server runs while one of the job's initial ranks is missing, and redirects it to the members when it
+        restarts.
         """
         if not self.knows(members):
             return

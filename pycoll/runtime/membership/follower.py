@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 
 class Change(NamedTuple):
-    """A change of members, which is the same on all of them."""
+    """Describes a membership change. All members get the same description."""
 
     comm: Any  # The communicator of the new members.
     root: int  # A rank in it that has the training state.
@@ -13,7 +13,10 @@ class Change(NamedTuple):
 
 
 class Follower:
-    """The part of an object that depends on the members. A subclass overrides what it needs."""
+    """The callbacks through which a Handover adapts an object, such as an optimizer, to a membership change.
+
+    A subclass overrides the ones that it needs.
+    """
 
     calls = 0  # Background collectives that it has started since the last change.
 
@@ -22,17 +25,20 @@ class Follower:
         return True
 
     def is_stale(self) -> bool:
-        """Whether it needs a new communicator, even if the job has noticed no loss."""
+        """Whether the object needs a new communicator, even if the job has not noticed a lost rank."""
         return False
 
     def prepare(self, change: Change) -> Any:
-        """Does the collective part of a change, and returns a plan for commit(). A further loss makes all repeat it."""
+        """Runs the communication that a membership change needs, and returns a plan for commit(). Collective.
+
+        If another rank is lost meanwhile, all survivors call it again.
+        """
 
     def commit(self, plan: Any) -> None:
         """Applies the plan of the last prepare(), which all survivors have finished. It must not communicate."""
 
     def abandon(self, why: str) -> None:
-        """Fails a background collective that still waits for ranks which will not start it."""
+        """Aborts a background collective that is waiting for ranks that will never start it."""
 
     def extra_state(self, *, is_member: bool) -> dict[str, Any]:
         """Returns, by name, the stateful objects that a joining rank gets besides the Handover's own."""

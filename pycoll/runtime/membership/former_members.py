@@ -1,6 +1,6 @@
-"""A file in which an initial rank keeps the others' join addresses, for the process that is restarted in its place.
+"""A file in which a rank saves the other members' join addresses, so that it can find the job after a restart.
 
-With it that process finds the job while nobody serves the rendezvous address. It holds no key.
+This works even while no process serves the rendezvous address. The file holds no key.
 """
 
 import hashlib
@@ -25,7 +25,7 @@ _REPLY_TIMEOUT = 1.5  # seconds for a former member to prove that it lives
 _QUERY_INTERVAL = 0.1  # seconds between two queries
 _WARNING_INTERVAL = 10.0  # seconds between two warnings
 _EXPIRY_SECONDS = 30 * 86400  # seconds after which the file of a rank that never came back is removed
-_SWEEPERS = 16  # On average this many ranks of a job scan for expired files, since each rank adds a file to scan.
+_CLEANUP_RANKS = 16  # On average this many ranks of a job scan for expired files, since each rank adds a file to scan.
 _FILE_ERRORS = (OSError, RuntimeError)  # The second is that of a user without a home folder.
 
 
@@ -33,7 +33,7 @@ def remember(job: Job, addresses: Sequence[str]) -> None:
     with suppress(*_FILE_ERRORS):
         file = _file(job)
         file.parent.mkdir(0o700, parents=True, exist_ok=True)
-        if not file.exists() and secrets.randbelow(job.size) < _SWEEPERS:
+        if not file.exists() and secrets.randbelow(job.size) < _CLEANUP_RANKS:
             for old in file.parent.iterdir():
                 with suppress(OSError):
                     if old.stat().st_mtime < time.time() - _EXPIRY_SECONDS:
@@ -50,9 +50,9 @@ def forget(job: Job) -> None:
 
 
 def find(job: Job, key: Key, seconds: float) -> Directions | None:
-    """Returns a redirect to the job that has lost this rank, or None.
+    """Asks the members in this rank's saved file for a redirect to their job, and returns it, or None.
 
-    It waits while that job's members live and have not noticed the loss.
+    It waits up to `seconds` while those members are alive but have not yet noticed that this rank was lost.
     """
     addresses, begin = _addresses(job), time.monotonic()
     warning, failures = begin + _WARNING_INTERVAL, 0

@@ -88,7 +88,10 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
 
 
 def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int, Candidate]], list[int]]:
-    """Returns all waiting newcomers, each with its contact's rank, and the indices of those to invite. Collective."""
+    """Chooses which waiting newcomers to invite. Collective.
+
+    Returns all waiting newcomers, each with the rank that it has contacted, and the indices of the chosen ones.
+    """
     reachability = join_server.reachability
     candidates, statuses, may_wait = _gather_candidates(comm, join_server)
     ready = [i for i in range(len(candidates)) if statuses[i].is_ready]
@@ -105,9 +108,10 @@ def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int
 def _gather_candidates(
     comm: Communicator, join_server: JoinServer
 ) -> tuple[list[tuple[int, Candidate]], list[Status], bool]:
-    """Gathers the waiting newcomers, their statuses and then other newcomers', and whether to wait for probes.
+    """Gathers from all members the newcomers that wait to join. Collective.
 
-    Collective.
+    Returns the candidates with the ranks that they have contacted, their reachability statuses followed by those of the
+    other newcomers, and whether to wait for reachability probes.
     """
     own = [join_server.candidates(), join_server.statuses(), join_server.reachability.may_wait]
     gathered = allgather_bytes(comm, json.dumps(own).encode() if join_server.has_newcomers else b"")
@@ -123,7 +127,10 @@ def _gather_candidates(
 
 
 def enter(settings: Settings, kind: Any, wait: bool) -> Any:
-    """Joins the job, or without `wait` returns a communicator of this process alone, until a Handover brings it in."""
+    """Joins a running job, and returns its communicator, of class `kind`.
+
+    With wait=False it instead returns a single-rank communicator at once, and a Handover joins the job later.
+    """
     note_member(None)
     journal().is_joining = True
     if wait:
@@ -156,7 +163,7 @@ def join(settings: Settings, kind: Any, learn: Callable[[Any], object] | None = 
 
 
 def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Extension) -> Any:
-    """Returns the communicator of all ranks that were invited to the same group. Collective over them."""
+    """Runs the rendezvous of the members and the invited newcomers, and returns their communicator. Collective."""
     place, *fallbacks = invitation.address.split(",")
     address, _, inner = place.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
@@ -173,7 +180,10 @@ def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Exten
 
 
 def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:
-    """Exchanges all ranks' join addresses, and in a secure job the parties that they bar. Collective, and a barrier."""
+    """Exchanges all ranks' join addresses, and in a secure job also their revocations and evictions.
+
+    Collective, and a barrier.
+    """
     if guard := join_server.key.guard:
         for verdicts in set(allgather_bytes(comm, json.dumps(guard.verdicts()).encode())):
             guard.inherit(json.loads(verdicts))

@@ -42,14 +42,16 @@ class JobEnded(TransportError):
 def knock(
     addresses: Sequence[str], settings: Settings, learn: Callable[[Any], object] | None = None, failure: str = ""
 ) -> Invitation:
-    """Asks the first of these members that answers for admission, and waits for the invitation.
+    """Asks a running job to admit this process, and returns the invitation once it arrives.
 
-    The settings then have the job's key.
-    learn: called before the admission with the members' reply to "ask"; if it raises an OSError, the join starts
-    over. Its time does not count towards the timeout. failure: why the last meeting failed, if there was one.
+    It contacts whichever member in `addresses` answers first, and stores the job's key in `settings.key`.
 
-    Raises Timeout; InvalidArgument if the members want newcomers to learn first, and there is no `learn`; JobEnded
-    if `settings.directed`; TransportError if the two ends of a connection in TLS do not accept each other.
+    learn: fetches the members' state before the admission, given their reply to "ask". If it raises OSError, the join
+    starts over. Its time does not count towards the timeout. failure: why the previous attempt failed, if there was
+    one.
+
+    Raises Timeout; InvalidArgument if the members require newcomers to fetch the state and `learn` is None; JobEnded if
+    `settings.directed` and the members have ended; TransportError if TLS authentication is refused.
     """
     if settings.ports:  # If that fails, it is better that the members do not wait for this process.
         shared_port(settings.ports)
@@ -172,9 +174,10 @@ class _JoinClient:
             raise JobEnded(f"init: the job to be joined has ended: {error}") from None
 
     def _receive(self, member: Connection) -> bytes:
-        """Waits for the member's next message.
+        """Waits for the contacted member's next message.
 
-        A member's step may take any time, so it counts as lost only when other members have taken several.
+        A training step may take any time, so the member is given up only after other members have called grow() several
+        times without a message from it.
         """
         rounds = 0
         while True:

@@ -1,7 +1,7 @@
 """The server at which processes wait to join a running job.
 
-They knock, and get an Invitation once they reach all members (reachability.py). Before that they may ask where the
-members serve their state, and take their time to fetch it. join_client.py is their side.
+A process sends the request "knock", and gets an Invitation once it can reach all members (reachability.py). Before that
+it may ask where the members serve their state, and fetch it without a time limit. join_client.py is the client.
 """
 
 import json
@@ -52,7 +52,7 @@ class Invitation:
 
 
 class JoinServer:
-    """One member's listener for newcomers. Only grow() handles their requests, so they wait until the next one.
+    """One member's server for processes that want to join. Their requests are queued until the next grow().
 
     link: the member's _core.TcpLink, if it has one.
     """
@@ -150,12 +150,12 @@ class JoinServer:
 
     @property
     def has_newcomers(self) -> bool:
-        """Whether grow() has work, as of the last poll(): somebody waits, or may need members to dial it."""
+        """Whether, at the last poll(), any newcomer was waiting to join or still probing its connectivity."""
         return bool(self._waiting or self._probing)
 
     @property
     def needs_grow(self) -> bool:
-        """Whether grow() has work, not counting newcomers that fetch the state, whose probes are running already."""
+        """Like has_newcomers, but ignores newcomers that are fetching the state, whose probes are running already."""
         return bool(self._waiting) or any(each not in self._asking + self._learning for each in self._probing)
 
     def statuses(self) -> list[Status]:
@@ -196,7 +196,8 @@ class JoinServer:
     def _is_in_backoff(self, caller: Connection, now: float) -> bool:
         """Whether a newcomer is still in its backoff.
 
-        A first failure is excused if an outage explains it, since the probes tell when that is over.
+        The backoff is skipped after a first failure that a network outage explains, since the probes show when the
+        outage is over.
         """
         failure = self.backoff.of(self._join_requests[caller][0])
         return now < failure.until and not (failure.times == 1 and self.reachability.was_cut_off(caller))

@@ -44,7 +44,7 @@ class Lineage:
         self.exclusion = ""  # Why the next shrink() must raise PartitionLost, if that is known before.
         self.weight_senders: dict[object, Any] = {}  # The copies that broadcast_weights() keeps on its root.
         self.is_part = comm.size < journal().size  # It lacks some of the job's ranks, so its losses are not the job's.
-        #: A Handover moves these without being given them. A key is the same on all ranks.
+        #: A Handover updates these objects even if it was not given them. Their keys are the same on all ranks.
         self.followers: weakref.WeakValueDictionary[str, Follower] = weakref.WeakValueDictionary()
 
     @property
@@ -150,13 +150,13 @@ class Lineage:
         return self._replace(enter(dataclasses.replace(self.settings, timeout=comm.timeout), type(comm), wait))
 
     def join(self, learn: Callable[[Any], object]) -> Any:
-        """Brings a process that is outside into the job, at the members' next grow(). learn: as in knock()."""
+        """Joins the running job at the members' next grow(), from a single-rank communicator. learn: as in knock()."""
         from .join import join
 
         return self._replace(join(self.settings, type(self.current), learn))
 
     def move(self, comm: Communicator) -> Any:
-        """Goes on with a duplicate of `comm`. Collective over `comm`."""
+        """Replaces the current communicator with a duplicate of `comm`, and returns that. Collective over `comm`."""
         return self._replace(comm.dup())
 
     def close(self) -> None:
@@ -169,7 +169,10 @@ class Lineage:
             self.join_server = None
 
     def _replace(self, successor: Communicator, survivors: Survivors | None = None) -> Communicator:
-        """Closes the current communicator and adopts a new one. survivors: their channel, if they have made it."""
+        """Closes the current communicator, and makes `successor` the current one.
+
+        survivors: the Survivors that agreed on the successor, if it comes from shrink().
+        """
         old, fresh = self.current, successor._lineage
         if not fresh.outside:
             _record_change(old, successor, fresh._generation, is_part=self.is_part)

@@ -1,4 +1,4 @@
-"""Finds out, on a thread of its own, which hosts this process can dial: one connection a host, with heartbeats."""
+"""A background thread that finds out which hosts this process can connect to, by sending heartbeats to each."""
 
 import hashlib
 import math
@@ -35,7 +35,7 @@ def own_host() -> str:
 
 
 def limit_retransmission(connection: Connection, seconds: float) -> None:
-    """Makes the connection fail if the peer's kernel acknowledges nothing for so long; 0 is the system's limit."""
+    """Makes the connection fail if sent data stays unacknowledged for `seconds`. 0 restores the system's limit."""
     with suppress(OSError):
         connection.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * seconds))
 
@@ -72,21 +72,24 @@ class Prober:
     """
 
     def __init__(self, key: Key, on_turn: Callable[[Prober], object] | None = None) -> None:
-        self._key, self._on_turn, self._own_host = key, on_turn, own_host()
+        self._key, self._on_iteration, self._own_host = key, on_turn, own_host()
         self.interval = INTERVAL
         self.answered: dict[str, float] = {}  # when each host last answered
         self.errors: dict[str, str] = {}  # the last error of each address
         self._targets: Sequence[tuple[_Target, str]] = ()
         self._routes: dict[tuple[_Target, str], _Route] = {}
-        self._working: dict[_Target, _Route] = {}
+        self._working_routes: dict[_Target, _Route] = {}
         self._selector = selectors.DefaultSelector()
-        self._waker, self._woken = socket.socketpair()
-        self._selector.register(self._woken, selectors.EVENT_READ)
+        self._wakeup_writer, self._wakeup_reader = socket.socketpair()
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ)
         self.closed = False
         start_thread("pycoll probe", self._run)
 
     def probe(self, hosts: Sequence[tuple[str, Sequence[str]]], interval: float) -> None:
-        """Replaces the targets. hosts: the id that must answer, and numeric addresses, the most promising first."""
+        """Sets the hosts to probe, replacing the previous ones.
+
+        hosts: pairs of a host's id, which its answers must match, and its numeric addresses, the most promising first.
+        """
         ranked = sorted(
             (i, (host, tuple(addresses)), address) for host, addresses in hosts for i, address in enumerate(addresses)
         )
@@ -97,43 +100,43 @@ class Prober:
 
     def wake(self) -> None:
         with suppress(OSError):
-            self._waker.send(b"!", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            self._wakeup_writer.send(b"!", socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
         self.closed = True
-        self._waker.close()
+        self._wakeup_writer.close()
 
     def _run(self) -> None:
-        with self._selector, self._woken:
+        with self._selector, self._wakeup_reader:
             while not self.closed:
                 due = self._run_timers()
-                if self._on_turn:
-                    self._on_turn(self)
+                if self._on_iteration:
+                    self._on_iteration(self)
                 for ready, _ in self._selector.select(min(due - time.monotonic(), self.interval)):
                     if ready.data:
                         self._attempt(self._receive, ready.data)
                     else:
-                        self._woken.recv(1024)
+                        self._wakeup_reader.recv(1024)
                         self._update_routes()
             for route in self._routes.values():
-                self._hang_up(route)
+                self._disconnect(route)
 
     def _update_routes(self) -> None:
         old = self._routes
         self._routes = {target: old.pop(target, _Route(*target)) for target in self._targets}
         for route in old.values():
-            self._hang_up(route)
+            self._disconnect(route)
 
     def _run_timers(self) -> float:
         """Runs the dials and heartbeats that are due, and returns when the next one is.
 
-        Routes that have waited longest go first, so silent ones starve no other.
+        Routes that have waited longest go first, so that unresponsive ones cannot starve the others.
         """
         now, routes = time.monotonic(), self._routes.values()
         room = _MOST_CONNECTING - sum(bool(route.call) and not route.is_authenticated for route in routes)
         for route in sorted(routes, key=lambda route: route.due):
-            if self._working.get(route.target, route) is not route:
-                self._hang_up(route)
+            if self._working_routes.get(route.target, route) is not route:
+                self._disconnect(route)
             elif route.due <= now and route.call:
                 self._attempt(self._send_heartbeat, route)
             elif route.due <= now and room > 0:
@@ -149,7 +152,7 @@ class Prober:
             pause = _HANDSHAKE_TIMEOUT if isinstance(error, Refused) else self.interval
             began = route.call.connection.opened if route.call else time.monotonic()
             route.due = max(began + pause, time.monotonic())
-            self._hang_up(route)
+            self._disconnect(route)
 
     def _dial(self, route: _Route) -> None:
         address, _, inner = route.address.partition("/")
@@ -178,11 +181,11 @@ class Prober:
                 raise Refused("another host has this address")
             self.answered[route.target[0]] = time.monotonic()
             self.errors.pop(route.address, None)
-            self._working.setdefault(route.target, route)
+            self._working_routes.setdefault(route.target, route)
 
-    def _hang_up(self, route: _Route) -> None:
-        if self._working.get(route.target) is route:
-            del self._working[route.target]
+    def _disconnect(self, route: _Route) -> None:
+        if self._working_routes.get(route.target) is route:
+            del self._working_routes[route.target]
         if route.call:
             with suppress(KeyError):
                 self._selector.unregister(route.call.connection.socket)

@@ -23,7 +23,7 @@ class Peers(NamedTuple):
 
 
 class Report(NamedTuple):
-    """A newcomer's heartbeat to the member that it waits at."""
+    """A newcomer's periodic report of the hosts that it can reach, sent to the member that it has contacted."""
 
     host: str
     addresses: Sequence[str]  # where it takes probes
@@ -56,7 +56,10 @@ class Status(NamedTuple):
 
 
 def connected(indices: Iterable[int], statuses: Sequence[Status]) -> list[int]:
-    """Returns those of these ready newcomers that all reach each other. Of two that do not, the first is kept."""
+    """Returns a subset of these newcomers' indices in which all can reach each other.
+
+    Of two newcomers that cannot, the first is kept.
+    """
     pairs = {frozenset((status.host, other)) for status in statuses for other in status.others}
     kept: list[int] = []
     hosts: set[str] = set()

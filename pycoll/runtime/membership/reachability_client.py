@@ -1,4 +1,4 @@
-"""A newcomer probes its future peers for as long as it waits, and reports to the member that it waits at."""
+"""Probes a joining process's connectivity to its future peers, and reports it to the member that it has contacted."""
 
 import json
 import socket
@@ -24,9 +24,9 @@ _SPARE_DESCRIPTORS = 256  # descriptors
 
 
 class ReachabilityClient:
-    """A newcomer's probes and reports.
+    """Runs a joining process's connectivity probes, and sends the results to the member that it has contacted.
 
-    contact: the connection to its member. since: when this process first asked to join. Raises OSError and
+    contact: the connection to that member. since: when this process first asked to join. Raises OSError and
     TransportError.
     """
 
@@ -68,7 +68,7 @@ class ReachabilityClient:
         return f"this process cannot reach {', '.join(parts)}" if parts else ""
 
     def _listen(self, settings: Settings, stack: ExitStack) -> None:
-        """Listens where the TCP transport will, for peers that can only dial out."""
+        """Listens for probes at the addresses that the TCP transport will use, for peers that accept no connections."""
         interfaces, is_local = settings.interface or ",".join(settings.interfaces), settings.key.kind == "local"
         if settings.ports:
             shared = shared_port(settings.ports)

@@ -49,7 +49,7 @@ class ReachabilityServer:
     def send(self, caller: Connection, payload: bytes) -> None:
         """Replies to a newcomer under the lock.
 
-        Two threads write to it, and messages must leave in the order of their signatures.
+        Two threads write to the connection, and messages must be sent in the order in which they were signed.
         """
         with self._changed:
             reply(caller, payload)
@@ -78,7 +78,7 @@ class ReachabilityServer:
         return bool(newcomer and newcomer.report.was_cut_off)
 
     def statuses(self, callers: Sequence[Connection]) -> list[Status]:
-        """Returns these newcomers' reachability of the present members, who may have changed since the probes."""
+        """Returns each of these newcomers' Status, relative to the current members rather than those that it probed."""
         with self._changed:
             if callers:
                 self._update_peers()
@@ -86,12 +86,15 @@ class ReachabilityServer:
 
     @property
     def may_wait(self) -> bool:
-        """Whether this grow() may call await_probes(). It is read before share()."""
+        """Whether this grow() may wait in await_probes(), which is rate-limited. Read it before calling share()."""
         now = time.monotonic()
         return now > self._last_share + _RARE_GROW_GAP and now > self._last_wait + _GRACE_PERIOD
 
     def share(self, statuses: Sequence[Status]) -> None:
-        """Starts the probes that these newcomers, who wait at any member, still need. It ends all others."""
+        """Tells this member's newcomers which hosts to probe, and probes newcomers that cannot connect to this host.
+
+        statuses: the newcomers that wait at any member. Probes of other newcomers are stopped.
+        """
         self._all_newcomers, self._last_share = statuses, time.monotonic()
         if statuses:
             with self._changed:

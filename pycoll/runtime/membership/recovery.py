@@ -1,4 +1,4 @@
-"""The one loop in which survivors finish work that a loss has interrupted. See docs/internals/membership.md."""
+"""The retry loop in which survivors finish work that a lost rank has interrupted. See docs/internals/membership.md."""
 
 from collections.abc import Callable
 from typing import Any
@@ -39,9 +39,9 @@ class Recovery:
 
         After a loss it calls `release`, shrinks `self.comm`, and then calls `undo` and `regroup`.
 
-        undo: is given the loss, and restores what the work has changed, unless the result stands. It may raise.
-        regroup: moves the caller to the survivors' communicator. It is called again if a further loss interrupts it.
-        release: closes the caller's other communicators, on which survivors may be waiting for this rank.
+        undo: called with the error to restore what the work has changed, unless the survivors keep the result. It may
+        raise. regroup: moves the caller to the survivors' communicator. It is called again if a further loss interrupts
+        it. release: closes the caller's other communicators, on which survivors may be waiting for this rank.
         confirmed: with False a rank returns as soon as it has the result, and others may still be interrupted.
         """
         attempts, keeps_result, regrouping = 0, False, False
@@ -72,7 +72,9 @@ class Recovery:
                         undo(loss)
 
     def shrink(self, complete: bool = False, attempts: int = 0) -> tuple[bool, int]:
-        """Goes on with the survivors. Returns whether the result stands, and the attempts so far. Collective over them.
+        """Shrinks `self.comm` to the survivors, who agree whether to keep the interrupted work's result. Collective.
+
+        Returns whether they keep it, and the updated `attempts`.
 
         complete: this rank has the result. attempts: how often the work was interrupted since a rank was last lost.
         """
@@ -95,7 +97,7 @@ class Recovery:
         return keeps_result, attempts
 
     def follow(self, comm: Communicator) -> None:
-        """Goes on with `comm`, which may have newcomers. They count rounds from here, and so do all."""
+        """Switches to `comm`, which may include new ranks, and restarts the count of completed work on all ranks."""
         if comm is not self.comm:
             self.comm, self._rounds = comm, 0
             if self._on_members:
@@ -105,7 +107,10 @@ class Recovery:
 def repeat[Result](
     caller: str, comm: Communicator, work: Callable[[Any], Result], losses: tuple[type[Error], ...]
 ) -> Result:
-    """Returns ``work(comm)``, and shrinks after each of `losses`. For membership's own work, which confirms itself."""
+    """Runs ``work(comm)`` until it succeeds, shrinking the communicator whenever it raises one of `losses`.
+
+    Unlike Recovery.run(), it does not call confirm(), so `work` must do that itself. Returns the result of `work`.
+    """
     attempts = 0
     while True:
         try:

@@ -1,7 +1,7 @@
 """Redirects restarted ranks that connect to the job's rendezvous address to the members' join servers.
 
-Rank 0 listens there and answers callers; while it is away, another member on that machine does. A rank 0 that was
-started again may get the port first, and then listens there itself, so the members call it.
+Rank 0 listens at that address; while rank 0 is missing, another member on the same machine does. A restarted rank 0 may
+get the port first, so the members also connect to the address and send it the redirect.
 """
 
 import random

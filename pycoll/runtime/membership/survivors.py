@@ -13,14 +13,15 @@ class Survivors(Rendezvous):
 
     It uses the transport of the first of these groups, and its ranks keep the numbers that they had there.
 
-    optional: ranks that have no need of an agreement leave the group instead. agree() raises Timeout if too few stay.
+    optional: ranks that need no agreement may leave instead of taking part, and agree() raises Timeout if too few
+    remain.
     """
 
     def __init__(self, comm: Communicator, *, optional: bool = False) -> None:
         self._member_numbers = comm.members
         self._own_rank = comm.rank
         patience = patience_of(comm._settings, comm.transport)
-        comm._set_patience(*patience)  # Whoever shrinks wants to go on, whatever the group was made for.
+        comm._set_patience(*patience)  # A rank that shrinks wants to continue, even if the job did not expect losses.
         self._healing_timeout = comm.timeout if patience.needs_quorum else 0.0  # for a partition to heal
         self._optional = optional
         self._membership = _core.Membership(comm._hand_over())
@@ -33,7 +34,7 @@ class Survivors(Rendezvous):
 
     @property
     def has_strays(self) -> bool:
-        """Whether ranks that were left out may live, and not know yet that they were."""
+        """Whether some excluded ranks may still be alive, and unaware that they were excluded."""
         return self._membership.has_strays
 
     @property
@@ -42,7 +43,10 @@ class Survivors(Rendezvous):
         return self._membership.dropped
 
     def agree(self, deadline: float) -> None:
-        """Agrees on the survivors, whose rendezvous this object then is. deadline: a time.monotonic()."""
+        """Agrees with the other ranks on who has survived. This object is then a Rendezvous of those ranks.
+
+        deadline: a time.monotonic() value.
+        """
         self._deadline = deadline
         self._membership.agree(max(deadline - time.monotonic(), 0), self._healing_timeout, self._optional)
         self._members = self._membership.members  # Each use of that makes a new list.

@@ -1,1 +1,1 @@
-"""Messages other than arrays between the ranks' Python code. Communicators are used only through a protocol."""
+"""Sends Python objects, requests and errors between ranks. It uses communicators only through a Protocol."""

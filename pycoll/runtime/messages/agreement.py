@@ -1,4 +1,4 @@
-"""Checks that ranks have equal arguments: an invalid argument on one of them is raised on all, and so is a difference.
+"""Checks that all ranks have valid and equal arguments, and raises on all ranks if they do not.
 
 One allreduce of 32 bytes tells whether the ranks agree. Texts are exchanged only if they do not.
 """
@@ -18,7 +18,7 @@ from .fingerprint import fingerprint
 
 @contextmanager
 def agreement(comm: Communicator, subject: str, timeout: float | None = None) -> Iterator[dict[str, object]]:
-    """Raises on all ranks what the block raises on one, and compares the facts that it collects. Collective.
+    """A context manager that checks values for equality across ranks, and raises one rank's error on all. Collective.
 
     ::
 
@@ -26,7 +26,7 @@ def agreement(comm: Communicator, subject: str, timeout: float | None = None) ->
             check_whole("TaskPool", "retries", retries, 0)
             facts["retries"] = retries
 
-    All ranks come to the block's end, so nothing in it may wait for another rank.
+    A rank that raises skips the rest of the block, so nothing in the block may wait for another rank.
 
     Args:
         comm: the ranks that must agree.
@@ -62,7 +62,7 @@ def agreement(comm: Communicator, subject: str, timeout: float | None = None) ->
 
 
 class _Statement(NamedTuple):
-    """A rank's facts or its error, which it sends to the others when they do not agree."""
+    """The values that a rank wants compared, or its error. Ranks exchange these if their hashes differ."""
 
     subject: str
     facts: Sequence[tuple[str, str]] = ()
@@ -78,7 +78,10 @@ def _all_equal(comm: Communicator, own: _Statement, timeout: float | None) -> bo
 
 
 def extremes_of(statement: object) -> np.ndarray:
-    """Returns a 32-byte hash for a "max" allreduce, after which all_equal() tells whether all ranks had the same."""
+    """Returns a hash of `statement` and its bitwise complement, as an array of 32 bytes.
+
+    After a "max" allreduce of that array, all_equal() tells whether all ranks had the same statement.
+    """
     words = np.frombuffer(hashlib.sha256(repr(statement).encode()).digest()[:16], np.int64)
     # A word is equal on all ranks if its maximum is its minimum, and ~ reverses the order.
     return np.concatenate([words, ~words])
@@ -89,7 +92,11 @@ def all_equal(extremes: np.ndarray) -> bool:
 
 
 def _raise_first_error(comm: Communicator, statements: Sequence[_Statement], refusal: Exception | None) -> None:
-    """Raises the error of the lowest rank whose class all ranks can raise, or else of the lowest that failed."""
+    """Raises one of the ranks' errors on this rank.
+
+    A rank whose own error is neither InvalidArgument nor MismatchError raises that error. The others raise the lowest
+    rank's error of these two classes, or else an Error that names the lowest rank that failed.
+    """
     if refusal and not _shared_error_class(refusal):
         raise refusal
     refused = [rank for rank, statement in enumerate(statements) if statement.refusal is not None]

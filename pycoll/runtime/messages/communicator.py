@@ -1,10 +1,10 @@
-"""The communicator interface that this package needs. comm/ has the class, and imports this package."""
+"""The communicator Protocol that this package uses. It cannot import the real class, since comm/ imports it."""
 
 from typing import Any, Protocol
 
 
 class Communicator(Protocol):
-    """The communicator as this package sees it, including the only private name that it may use."""
+    """The members of pycoll.Communicator that this package uses. It may access no private one but `_abort`."""
 
     timeout: float
 

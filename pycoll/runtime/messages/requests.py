@@ -1,7 +1,7 @@
 """Requests and replies between ranks, as byte arrays (from pickling.dumps, for example) preceded by their size.
 
-The core watches the possible senders, and a wait ends with PeerFailed when one dies. So a wait needs no deadline, and
-a rank need not announce its exit. Only between nodes must ranks that take long send heartbeats.
+The core watches the possible senders, and a wait ends with PeerFailed when one dies. So a wait needs no deadline, and a
+rank need not announce its exit. Heartbeats are needed only between nodes, while a rank takes long to answer.
 """
 
 import threading
@@ -29,7 +29,9 @@ class Message(NamedTuple):
 
 
 class Requester:
-    """Sends requests to other ranks and takes their replies. One thread at a time sends, and one takes.
+    """Sends requests to other ranks and receives their replies.
+
+    At most one thread may send at a time, and at most one receive.
 
     peer: the only rank to talk to, or None for any.
     """
@@ -59,7 +61,7 @@ class Requester:
         return all(work.done() for work in self._pending_sends.get(rank, []))
 
     def flush(self) -> None:
-        """Waits until all that was sent has been taken. Raises PeerFailed or Timeout."""
+        """Waits until all sent messages have been received. Raises PeerFailed or Timeout."""
         for works in self._pending_sends.values():
             for work in works:
                 work.wait()
@@ -82,7 +84,10 @@ class Requester:
         return None
 
     def has_next(self) -> bool:
-        """True if next() would not wait. Call next() before the communicator is closed: a receive is posted."""
+        """Whether next() would return without waiting.
+
+        This posts a receive, so call next() before the communicator is closed.
+        """
         return self._await_size(0)
 
     @contextmanager
@@ -116,7 +121,10 @@ class Requester:
             self._receive_timeout = _FOREVER
 
     def _await_size(self, seconds: float) -> bool:
-        """Waits for the size of the next message. Raises what its receive raises."""
+        """Waits up to `seconds` for the next message's size, and returns whether it arrived.
+
+        Raises the receive's error if it failed.
+        """
         if self._size_receive is None:
             self._size_receive = self._comm.recv(
                 self._size, self._peer, tag=self._receive_tag, wait=False, timeout=self._receive_timeout
@@ -131,18 +139,18 @@ class Requester:
 
 
 class Responder(Requester):
-    """Takes requests of other ranks and sends replies, now or later. Otherwise like a Requester."""
+    """Receives requests from other ranks and sends replies, at once or later. It has Requester's methods."""
 
     _send_tag, _receive_tag = _REPLY, _REQUEST
 
 
 def between_nodes(comm: Communicator) -> bool:
-    """True if some ranks share no memory."""
+    """Whether the communicator spans more than one node."""
     return comm.node_size < comm.size
 
 
 def announce(comm: Communicator, error: BaseException) -> None:
-    """Makes the operations of all ranks raise what has happened on this one."""
+    """Aborts the communicator, so that the other ranks' operations raise with a description of this rank's `error`."""
     comm._abort(f"ended with {type(error).__name__}: {error}".removesuffix(": ")[:400])
 
 

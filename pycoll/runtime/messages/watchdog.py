@@ -15,16 +15,16 @@ _PERIOD = 0.05  # seconds between two checks of the other ranks
 
 
 class Watchdog:
-    """Makes local work succeed on all ranks, or fail on all.
+    """Runs long local work on every rank, so that it either succeeds on all ranks or raises on all.
 
-    A thread of each rank meets those of the others every 50 ms, on a communicator of their own. So a rank may work for
-    hours without a deadline passing; only one whose thread does not come for comm's timeout counts as failed.
+    A background thread on each rank runs an allreduce every 50 ms, on a dedicated communicator. So a rank may work for
+    hours without a timeout, and counts as failed only if its thread misses that allreduce for comm's timeout.
 
     Args:
         comm: the ranks; the watchdog alone uses it, and closes it.
         subject: the prefix of error messages, "mapreduce" for example.
-        repeat: ``repeat(work, undo, regroup)`` repeats a collective among the survivors of a loss. With it, their work
-            comes to its end all the same, and then run() raises the loss.
+        repeat: ``repeat(work, undo, regroup)`` repeats a collective among the survivors of a loss. If it is given,
+            the survivors finish their work after a loss, and run() raises the loss only then.
     """
 
     def __init__(self, comm: Communicator, subject: str, repeat: Callable[..., object] | None = None) -> None:
@@ -38,7 +38,7 @@ class Watchdog:
         self._comm.close()
 
     def check(self) -> None:
-        """Raises if another rank has failed. Work calls it often: it only looks at `error`."""
+        """Raises if another rank has failed. It only reads `error`, so the work can call it often."""
         if self.error:
             raise self.error
 
@@ -52,9 +52,9 @@ class Watchdog:
     ) -> T:
         """Runs ``work()`` on this rank, and returns its result once all ranks have finished. Collective.
 
-        what: the work's name in messages. done: how far this rank is. report: called in a thread with the sum of `done`
-        over ranks, every 50 ms and at the end. stop: called in a thread once another rank has failed, for work that
-        cannot call check().
+        what: the work's name in messages. done: returns this rank's progress. report: called in a thread with the sum
+        of `done` over ranks, every 50 ms and at the end. stop: called in a thread once another rank has failed, for
+        work that cannot call check().
 
         Raises: what this rank's work or report raised; Error that names the rank, if another's did; PeerFailed or
         Timeout.

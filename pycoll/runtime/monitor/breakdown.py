@@ -1,4 +1,4 @@
-"""Where a job's time went, in five lines."""
+"""Summarizes how a job's time divides into compute, waiting, transfer and codec time."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -13,8 +13,8 @@ from .units import duration, size
 def shares_of(sums: Mapping[str, Any]) -> dict[str, float]:
     """Returns the shares of the elapsed time spent on compute, waiting, wire and codec. They add up to 1.
 
-    Codecs count with all their processor time, since what runs in the background may take the program's own core. The
-    rest of an operation counts as far as the program has waited for it, in the proportions of its phases.
+    All CPU time of codecs counts, since background work may use the program's own core. Other time in operations counts
+    only while the program waited for them, and is divided in proportion to their phases.
     """
     elapsed = max(sums["elapsed"], 1)
     codec = min(codec_time_of(sums) / elapsed, 1.0)

@@ -31,7 +31,10 @@ def _exception_in_bootstrap() -> Exception | None:
 
 
 def _trace_bootstrap() -> None:
-    """Traces only the lines of the function that handles the exception, so the program runs at its usual speed."""
+    """Installs a sys.monitoring line hook on multiprocessing's _bootstrap(), to capture the exception that it handles.
+
+    No other function is traced, so the program runs at its usual speed.
+    """
     monitoring = sys.monitoring
     handler = getattr(sys.modules["multiprocessing.process"].BaseProcess, "_bootstrap", None)
     if handler is None or "pycoll" in map(monitoring.get_tool, _TOOLS):

@@ -1,4 +1,4 @@
-"""Asks the monitors of many ranks at once, on one thread: a rank that is stopped or cut off holds up no other."""
+"""Queries the monitors of many ranks concurrently on one thread, so that an unresponsive rank delays no other."""
 
 import selectors
 import socket

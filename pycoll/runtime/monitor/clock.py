@@ -1,7 +1,8 @@
 """The clock of events, and the alignment of two hosts' clocks.
 
-A reading of the other clock between `sent` and `back` bounds the offset from both sides, whatever the two directions
-take (Cristian's method). The tightest bounds of many exchanges are kept, which come from the fastest messages.
+The other clock is read between sending a request and receiving the reply, which bounds its offset from both sides,
+however long each direction takes (Cristian's method). The tightest bounds of many exchanges are kept, which come from
+the fastest messages.
 """
 
 import socket
@@ -32,8 +33,10 @@ def identity() -> str:
 
 
 class Sample(NamedTuple):
-    """One measurement of another clock, in nanoseconds: when this clock read `at`, it read at + offset ±
-    uncertainty."""
+    """One measurement of another clock's offset, in nanoseconds.
+
+    When the local clock read `at`, the other one read at + offset ± uncertainty.
+    """
 
     at: int
     offset: int
@@ -77,8 +80,10 @@ class Alignment(NamedTuple):
 
 
 def align(samples: Sequence[Sample], begin: int, end: int) -> Alignment:
-    """Returns the alignment from `begin` to `end`, from the samples that give the least uncertainty. The drift is
-    assumed to be constant between two samples."""
+    """Returns an Alignment that maps local times from `begin` to `end` to the other clock.
+
+    It uses the samples that give the least uncertainty, and assumes constant drift between two samples.
+    """
     best = min(sample.uncertainty for sample in samples)
     choices = [[each for each in sorted(samples) if each.uncertainty <= best * worse] for worse in (1.5, 3, 10, np.inf)]
     lines = [[*_extrapolate(chosen[::-1], begin, -1), *chosen, *_extrapolate(chosen, end, 1)] for chosen in choices]

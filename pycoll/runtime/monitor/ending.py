@@ -1,11 +1,11 @@
-"""At a job's end the lowest rank that is left collects the others' reports: for the timeline, and for the breakdown.
+"""Collects the ranks' final reports on the lowest surviving rank, for the timeline and the time breakdown.
 
-This is no collective, since ranks may have died or may hang. Each hands its report in as it ends; the collector fetches
-those of ranks that have not ended in time. More than 16 ranks hand them in along a tree: a rank holds those of the
-ranks below it until it ends itself, or is asked.
+This is not a collective, since ranks may have died or may hang. Each rank sends its report as it exits, and the
+collector fetches the reports of ranks that have not exited in time. With more than 16 ranks, reports travel up a tree:
+a rank holds its descendants' reports until it exits or is asked for them.
 
-A rank that was stopped or cut off cannot know whether another one has collected, and collects what it can reach. So the
-files decide: none is replaced by one of the same job that has fewer ranks.
+A rank that was stopped or cut off cannot know whether another rank has collected already, so it collects what it can
+reach. An output file is therefore never replaced by one of the same job with fewer ranks.
 """
 
 import os
@@ -67,7 +67,10 @@ class Ending:
             return pack(self._handed_in | {str(own.rank): own.pack()}, may_refuse)
 
     def run(self, rank: int, ranks: Mapping[int, Address], healthy: bool) -> None:
-        """Hands in this rank's report, or collects all and writes the result. healthy: the program has not raised."""
+        """Sends this rank's report to the collector, or as the collector gathers all reports and writes the output.
+
+        healthy: the program has not raised an exception.
+        """
         if not self._settings.timeline and not (self._settings.breakdown and healthy):
             return
         timeout = _PEER_EXIT_SECONDS if self._settings.timeline and healthy else _PING_SECONDS
@@ -165,7 +168,7 @@ class Ending:
         if self._settings.breakdown and self._settings.run_dir and healthy:
             lines = breakdown(reports)
             try:
-                _leave_breakdown(self._settings.run_dir, reports, lines)
+                _write_breakdown(self._settings.run_dir, reports, lines)
             except OSError:  # it is on another machine
                 sys.stderr.write("".join(f"pycoll run: {line}\n" for line in lines))
         if self._settings.timeline:
@@ -176,7 +179,7 @@ class Ending:
             timeline.write(trace, self._settings.timeline)
 
 
-def _leave_breakdown(folder: Path, reports: list[Report], lines: list[str]) -> None:
+def _write_breakdown(folder: Path, reports: list[Report], lines: list[str]) -> None:
     """Writes the breakdown for `pycoll run`, unless one from more ranks of this job exists. Raises OSError."""
     job = reports[0].job
     with folder_lock(folder):

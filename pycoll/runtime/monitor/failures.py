@@ -14,7 +14,7 @@ _RAISED_ON_ALL_RANKS = ("MismatchError", "InvalidArgument")
 
 
 def is_current(report: Report, group: GroupReport) -> bool:
-    """Whether the group's failure is recent, or the rank has completed no operation since."""
+    """Whether the communicator's last failure is recent, or the rank has completed no operation since."""
     at = group.failure.at
     return report.now - at < NEWS or not any(
         ((each.events["started"] > at) & (each.events["outcome"] == DONE)).any() for each in report.groups
@@ -29,8 +29,7 @@ def _is_relevant(report: Report, group: GroupReport) -> bool:
 
 
 def failure_of(reports: Sequence[Report], past: bool) -> Verdict | None:
-    """Returns a verdict on the failures in the reports, if any. past: include failures after which the ranks went
-    on."""
+    """Returns a verdict on the failures in the reports, or None. past: include those that ranks recovered from."""
     failed = [(r, g) for r in reports for g in r.groups if g.failure.at and (past or _is_relevant(r, g))]
     failed.sort(key=lambda each: each[0].now - each[1].failure.at)
     ended = {report.rank: report for report in reports if report.error}

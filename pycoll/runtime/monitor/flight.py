@@ -33,7 +33,7 @@ _NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all
 
 
 def cache() -> Path:
-    """Returns the directory that has a folder for each job that has not named one of its own."""
+    """Returns the default directory for flight records, which has a folder for each job without PYCOLL_FLIGHT_DIR."""
     try:
         return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pycoll", "flight")
     except RuntimeError:  # a user without a home

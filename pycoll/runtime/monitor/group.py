@@ -67,7 +67,7 @@ class TracedGroup:
         return np.frombuffer(self.trace.totals()[0], SERIES)
 
     def hide_waits(self) -> None:
-        """Stops counting the time for which this communicator's operations block as time that the program waits."""
+        """Stops counting this communicator's blocking time as exposed time, which is time that the program waits."""
         self._exposed = int(self.series()["exposed"].sum())
 
     def add_to(self, sums: Counter[str], waited_for: Counter[int]) -> None:

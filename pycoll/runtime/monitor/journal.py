@@ -1,4 +1,4 @@
-"""All that one rank knows of its own past: the traces of its communicators, its steps, the program's values."""
+"""A rank's journal: the traces of its communicators, its training steps, and the values that the program records."""
 
 import logging
 import os
@@ -55,7 +55,7 @@ class Journal:
         self._past_spans: list[Span] = []
 
     def add(self, group: TracedGroup, job: str) -> None:
-        """Adds a communicator. The rank takes its job id and number from its largest communicator."""
+        """Adds a communicator's trace. The journal's job id and rank are those of the largest communicator."""
         with self._lock:
             if not self.groups:
                 self.began = group.made
@@ -69,8 +69,7 @@ class Journal:
             self.groups = [*(each for each in self.groups if each not in forgotten), group]
 
     def add_span(self, span: Span) -> None:
-        """Records a finished span. Spans before the first communicator are ignored, since the rank's time has not
-        begun."""
+        """Records a finished codec span. It is ignored before the first communicator exists, when timing starts."""
         if not self.groups:
             return
         with self._lock:
@@ -104,8 +103,10 @@ class Journal:
         return {**sums, "elapsed": clock.now() - self.began, "waited_for": list(waited_for.items())}
 
     def rising_wire(self, nanoseconds: int) -> int:
-        """Returns the highest wire time so far. Wire time is exported as a counter, but is a difference of sums that
-        are not updated together, so it can fall."""
+        """Returns the highest wire time passed so far, so that the exported counter never decreases.
+
+        The raw value can decrease, since it is a difference of sums that are not updated together.
+        """
         with self._lock:
             self._wire = max(self._wire, nanoseconds)
             return self._wire
@@ -175,7 +176,7 @@ def journal() -> Journal:
 
 
 def is_thread() -> bool:
-    """Whether the rank that calls is a thread, and not the process."""
+    """Whether the calling rank is a thread, as in pycoll.loopback, and not a whole process."""
     return hasattr(_threads, "journal")
 
 

@@ -1,4 +1,4 @@
-"""A rank's numbers, from the totals of its events. docs/reference/tracing.md says what each means."""
+"""Computes a rank's metrics from the totals of its events. docs/reference/tracing.md explains each metric."""
 
 import math
 from collections.abc import Iterator, Mapping

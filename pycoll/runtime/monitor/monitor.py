@@ -33,8 +33,8 @@ _SHARED_PORT_MARK = "m"  # begins the name of a monitor that is behind a shared 
 class Address(NamedTuple):
     """The address of a monitor.
 
-    name: that of its Unix socket. token: public. access: the key shared by all monitors of the job, with the caller's
-    own guard if it has one.
+    name: the name of its Unix socket. token: a random value, not secret, from which its TCP port's key is derived.
+    access: the key shared by all monitors of the job, with the caller's own guard if it has one.
     """
 
     name: str
@@ -97,8 +97,10 @@ class Monitor:
         self._local = Listener(bind_local(self.address.path[1:]), "monitor", LOCAL_KEY, self._enqueue)
 
     def open_port(self, access: Key) -> None:
-        """Opens the TCP port to other machines. They need the key of the latest call, or must be accepted by its
-        guard."""
+        """Starts accepting connections from other machines at the TCP port.
+
+        Clients need a key derived from the latest `access`, or in a secure job a certificate that its guard accepts.
+        """
         self.address = self.address._replace(access=access)
         if self._remote:
             self._remote.key = self.address.key
@@ -114,8 +116,7 @@ class Monitor:
             each.close()
 
     def _enqueue(self, caller: Connection, request: str, body: bytes) -> None:
-        """Queues a request for the monitor's thread: reports and files take long, and the control server has other
-        ports."""
+        """Queues a request for the monitor's own thread, so that slow replies do not block the control server."""
         self._requests.put((caller, request, body))
 
     def _serve(self) -> None:

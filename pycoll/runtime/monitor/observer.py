@@ -1,6 +1,6 @@
 """Makes a process observable: it answers queries, writes flight records, and takes part in collecting final reports.
 
-None of this may fail a job: if the system refuses a socket, thread or file, less can be observed.
+Monitoring must never fail a job: if a socket, thread or file cannot be created, that part of it is skipped.
 """
 
 import errno
@@ -42,15 +42,15 @@ _DRAIN_SECONDS = 0.05  # between two drains of the rings
 _RECORD_DELAY = 0.3  # seconds from a failure to its record: survivors must recover first
 # A large job gets more seconds for each rank, up to a limit, since it takes longer to recover.
 _RECORD_DELAY_PER_RANK, _MAX_RECORD_DELAY = 0.03, 30.0
-_BETWEEN_RECORDS = 5.0  # seconds, for programs that fail and go on all the time
+_MIN_RECORD_INTERVAL = 5.0  # seconds, for programs that keep failing and recovering
 _RECORD_TIMEOUT = 0.3  # seconds that a rank gets to write its record
-_SPREADING = 1.0  # seconds that ranks get to take a revocation list
-_SPREADING_BYTES = 4 << 20  # of lists, for which they get that time once more
-_SPREADING_AGAIN = 1800.0  # seconds for which the list is resent to ranks that have not confirmed it
+_REVOCATION_TIMEOUT = 1.0  # seconds that ranks get to confirm a revocation list
+_REVOCATION_BYTES_PER_TIMEOUT = 4 << 20  # Each multiple of this size adds one _REVOCATION_TIMEOUT.
+_REVOCATION_RETRY_SECONDS = 1800.0  # seconds for which the list is resent to ranks that have not confirmed it
 _EXIT_WAIT_SECONDS = 10.0  # for a record that is still being written
 _RECORDS_REQUESTED = 32  # ranks that a failing rank asks to write their records
 _RECORDS_REQUESTED_IF_ALL_FAIL = 2  # The number of ranks that each one asks in a larger job whose ranks all fail.
-_TIMEKEEPERS = 2  # ranks of a large job that compare each clock with the reference
+_SAMPLERS_PER_CLOCK = 2  # ranks of a large job that compare each clock with the reference
 _CLOCK_SAMPLE_RATE = 200  # per second, at most, when all ranks sample the reference at once
 _METRICS_PORTS = 256  # that a joining rank tries for its metrics
 _SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
@@ -69,8 +69,8 @@ class Observer:
         self._clocks: dict[int, str] = {}  # by number in the job; only of a large job on several clocks
         self._lock = threading.Lock()
         self._recorded: object = None  # the rank's progress at its last flight record
-        self._asked_after = 0  # the moment of the last failure that others were asked about
-        self._lost: set[int] = set()  # ranks that this one has gone on without
+        self._last_recorded_failure = 0  # the moment of the last failure that others were asked about
+        self._lost: set[int] = set()  # lost ranks without which this one has continued
         self._survived_at = 0  # when it last survived a loss
         self._exports = self._ended = self._exiting = False
         self.ends_at_exit = False  # although the process is a child of multiprocessing
@@ -121,7 +121,7 @@ class Observer:
             self._clocks = self._clocks | {rank: card[-1] for rank, card in cards.items()}
 
     def forget(self, lost: Collection[int]) -> None:
-        """Removes lost ranks, without which this rank goes on."""
+        """Forgets the monitors of lost ranks, after this rank has continued without them."""
         self._survived_at, self._lost = clock.now(), self._lost.union(lost)
         self._peers = {rank: address for rank, address in self._peers.items() if rank not in lost}
 
@@ -174,7 +174,7 @@ class Observer:
         if request == "report":
             return rank_journal.report(flight.EVENTS).pack()
         if request == "record":
-            if int(body) not in self._lost:  # such a rank fails when it comes back, which is no news
+            if int(body) not in self._lost:  # such a rank is expected to fail when it resumes
                 self._record()
             return b""
         return self.describe_job(is_local) if request == "job" else self._ending.answer(request, body)
@@ -220,17 +220,17 @@ class Observer:
             return [numbers[each.name] for each in missing if each.name not in answered]
 
         def retry() -> None:
-            until, seconds = time.monotonic() + _SPREADING_AGAIN, 10 * first
+            until, seconds = time.monotonic() + _REVOCATION_RETRY_SECONDS, 10 * first
             while (silent := send_once(seconds)) and time.monotonic() < until:
-                time.sleep(_SPREADING)
+                time.sleep(_REVOCATION_TIMEOUT)
                 seconds += first  # A slow link needs longer.
             if silent:
                 log.warning("secure: a revocation list never reached %s; copy it there", named_ranks(silent))
 
-        if silent := send_once(first := _SPREADING * (1 + len(lists) / _SPREADING_BYTES)):
+        if silent := send_once(first := _REVOCATION_TIMEOUT * (1 + len(lists) / _REVOCATION_BYTES_PER_TIMEOUT)):
             log.warning(
                 "secure: %s did not confirm a revocation list within %.1f s; it is sent again for %g s",
-                *(named_ranks(silent), first, _SPREADING_AGAIN),
+                *(named_ranks(silent), first, _REVOCATION_RETRY_SECONDS),
             )
             start_thread("pycoll revocations", retry)
 
@@ -250,20 +250,24 @@ class Observer:
                 self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
 
     def _sampling_turn(self) -> int | None:
-        """Returns how many ranks of a large job sample the reference before this one; None if others do so for its
-        clock."""
+        """Returns this rank's position in the order in which a large job's ranks sample the reference clock.
+
+        Returns None if enough other ranks that share its clock do the sampling.
+        """
         counts: Counter[str] = Counter()
         for rank in sorted(self._peers.keys() & self._clocks.keys()):
             if rank == self._journal.rank:
-                return counts.total() if counts[self._clock] < _TIMEKEEPERS else None
-            counts[self._clocks[rank]] = min(counts[self._clocks[rank]] + 1, _TIMEKEEPERS)
+                return counts.total() if counts[self._clock] < _SAMPLERS_PER_CLOCK else None
+            counts[self._clocks[rank]] = min(counts[self._clocks[rank]] + 1, _SAMPLERS_PER_CLOCK)
         return 0
 
     # ---- Alarms
 
     def _read_alarms(self) -> None:
-        """Reads the core's alarms and logs silences. The flight recorder cannot log them, since it may be waiting for
-        the very rank that is silent."""
+        """Runs the thread that reads the core's alarms, logs silent ranks, and queues the rest for the flight recorder.
+
+        The flight recorder's thread cannot log silent ranks, since it may itself be waiting for one.
+        """
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
                 self._alarm.settimeout(self._silence_log.update(latest_silences(), time.monotonic()))
@@ -294,7 +298,7 @@ class Observer:
                     )
                     due = min(due, max(now + delay, earliest))
                 if now >= due:
-                    due, earliest = float("inf"), now + _BETWEEN_RECORDS
+                    due, earliest = float("inf"), now + _MIN_RECORD_INTERVAL
                     self.record_failure()
                 self._journal.drain()
                 if self._reference and now >= next_sample:
@@ -306,7 +310,7 @@ class Observer:
         return max((group.report(0).failure.at for group in self._journal.groups), default=0)
 
     def _has_new_failure(self) -> bool:
-        return self._last_failure() > self._asked_after
+        return self._last_failure() > self._last_recorded_failure
 
     def record_failure(self) -> None:
         """Writes a flight record if there was a failure since the last call, and asks other ranks for theirs, since
@@ -322,7 +326,7 @@ class Observer:
                 self._record()
                 is_shared = self._has_new_failure() and len(self._peers) > _RECORDS_REQUESTED + 1
                 self._ask_for_records(_RECORDS_REQUESTED_IF_ALL_FAIL if is_shared else _RECORDS_REQUESTED)
-            self._asked_after = failure
+            self._last_recorded_failure = failure
 
     def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
         """Writes a flight record and returns its path, or None. events: how many of each communicator. again: write it
@@ -355,8 +359,7 @@ class Observer:
     # ---- The end
 
     def end(self, healthy: bool) -> None:
-        """Writes the last record and hands in the final report. Called at the process's end, after its
-        communicators'."""
+        """Writes the last flight record and submits the final report. Called at exit, after the communicators close."""
         if self._ended:
             return
         self._ended = True
@@ -369,8 +372,7 @@ class Observer:
             self._ending.run(self._journal.rank, self._all_monitors(), healthy)
 
     def finish_records(self) -> None:
-        """Stops new records, and waits for one that another thread is writing, so that no draft is left behind at
-        exit."""
+        """Stops new flight records, and waits for one being written, so that no temporary file is left at exit."""
         self._exiting = True
         self._silence_log.close(latest_silences())
         if self._lock.acquire(timeout=_EXIT_WAIT_SECONDS):
@@ -382,8 +384,10 @@ class Observer:
             raise SystemExit(128 + number)
 
     def _end_child(self) -> None:
-        """Ends a child of multiprocessing, which hides the child's exception, and runs no exit handlers in a forked
-        one."""
+        """Runs end() and finish_records() when a multiprocessing child exits.
+
+        multiprocessing hides the child's exception from exit handlers, and runs none in a forked child.
+        """
         if self.ends_at_exit:
             return
         if (error := childs_error()) is not None:
@@ -405,8 +409,10 @@ _observer = PerProcess(Observer.abandon)
 
 
 def observer(settings: TraceSettings | None = None) -> Observer | None:
-    """Returns the calling rank's observer; None if the rank is a thread. The first call whose settings want one starts
-    it."""
+    """Returns this process's Observer, or None if it has none or the calling rank is a thread.
+
+    The first call whose `settings` enable monitoring creates it.
+    """
     if is_thread():
         return None
     try:

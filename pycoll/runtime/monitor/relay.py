@@ -31,13 +31,13 @@ class Survey(NamedTuple):
 
 
 def pack(bundle: Mapping[str, bytes], *notes: object) -> bytes:
-    """Packs a bundle as a line of JSON with the names, the lengths and the notes, followed by the bytes."""
+    """Serializes named byte strings: a line of JSON with their names, their lengths and `notes`, then the bytes."""
     head = json.dumps([{name: len(each) for name, each in bundle.items()}, *notes])
     return b"".join([head.encode(), b"\n", *bundle.values()])
 
 
 def unpack(packed: bytes) -> tuple[Bundle, list[list[str]]]:
-    """Returns the bundle and the notes that pack() was given. Raises ValueError."""
+    """Returns the named byte strings and the notes that pack() has serialized. Raises ValueError."""
     offset, bundle = packed.index(b"\n") + 1, {}
     lengths, *notes = json.loads(packed[:offset])
     for name, length in lengths.items():
@@ -101,8 +101,10 @@ def _parts(addresses: Sequence[Address]) -> list[list[Address]]:
 def _find_relays(
     client: Client, parts: list[list[Address]], seconds: float, ended: set[str]
 ) -> list[tuple[Address, list[Address]]]:
-    """Returns for each part a rank that answers in time, if any, with the part. Adds monitors that have gone to
-    `ended`."""
+    """Finds in each part a monitor that answers in time, and returns pairs of that monitor and its part.
+
+    Parts without one are left out. Monitors that have exited are added to `ended`.
+    """
     # A part's first monitor is tried first, since a connection to it may exist. The others are tried in random order.
     untried = [[part[0], *random.SystemRandom().sample(part[1:], len(part) - 1)] for part in parts]
     relays: dict[int, Address] = {}

@@ -10,7 +10,7 @@ from .events import EVENT, TRANSFER
 
 # What counts as recent: the last steps, or the last events if steps are not known, and at least these nanoseconds.
 RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000
-NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, though the program has gone on
+NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, even if the program has continued
 PROGRAM = "program"  # the row of spans on the rank's own thread
 _MARKS = ("version", "crc32")
 _ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
@@ -54,8 +54,8 @@ class Report:
 
     now, wall: clock.now(), and nanoseconds since 1970. place: where the main thread is, "train.py:88". error: the
     exception that ends the rank. steps: their number. step_ends: when the last ones ended. sums: Journal.sums(). clock:
-    clock.identity(). reference: the clock that `samples` compare this one with. ranges: what torch's profiler has seen,
-    and the spans of codecs, which have their arguments at the end.
+    clock.identity(). reference: the clock that `samples` compare this one with. ranges: the events of torch's profiler,
+    and the codec spans, which have a dict of arguments as an extra item.
     """
 
     job: str
@@ -77,8 +77,10 @@ class Report:
     ranges: list[Any] = field(default_factory=list)
 
     def recent(self) -> Report:
-        """Returns a copy with only the events of the last three steps, or of 0.1 s if that is more, and of a recent
-        failure."""
+        """Returns a copy with only the recent events.
+
+        These cover the last three steps, at least 0.1 s, and any recent failure.
+        """
         ends = [group.events["ended"] for group in self.groups]
         last = sorted(end for each in ends for end in each[-_RECENT_EVENTS:].tolist())[-_RECENT_EVENTS:]
         if not last:

@@ -1,4 +1,4 @@
-"""Logs ranks on other machines that miss their heartbeats, and derives a verdict from all ranks that miss them."""
+"""Logs remote ranks whose heartbeats have stopped, and diagnoses which are at fault from all ranks' observations."""
 
 import threading
 from collections.abc import Collection, Iterable, Mapping
@@ -39,7 +39,7 @@ def still_silent(silences: Iterable[Silence]) -> list[Silence]:
 
 
 class SilenceLog:
-    """Warns when silences begin and end. Any thread may use it."""
+    """Logs rate-limited warnings when ranks stop and resume sending heartbeats. It is thread-safe."""
 
     def __init__(self) -> None:
         self._logged: dict[int, Silence] = {}
@@ -47,7 +47,7 @@ class SilenceLog:
         self._lock, self._closed = threading.Lock(), False
 
     def update(self, silences: Iterable[Silence], now: float) -> float | None:
-        """Logs what has changed. If it is too early for that, returns the seconds after which to call again."""
+        """Logs the silences that have changed. If the rate limit prevents that, returns the seconds until a retry."""
         with self._lock:
             if self._closed or not (changed := self._changed(silences)):
                 return None
@@ -59,7 +59,10 @@ class SilenceLog:
             return None
 
     def close(self, silences: Iterable[Silence]) -> None:
-        """Logs the ends that were held back, and nothing after them: a thread must not hold stderr when Python ends."""
+        """Logs the ended silences that the rate limit has delayed, and stops logging.
+
+        A background thread must not hold stderr's lock when Python exits.
+        """
         with self._lock:
             if not self._closed:
                 self._closed = True
@@ -89,8 +92,11 @@ class SilenceLog:
 
 
 def silence_of(missed: Missed, answering: Collection[int]) -> Verdict | None:
-    """Returns a verdict on silent ranks, if any. Both sides of a partition miss each other, so it blames the side that
-    does not answer, or else the ranks that most others miss."""
+    """Returns a verdict on ranks whose heartbeats have stopped, or None.
+
+    Each side of a partition sees the other as silent, so it blames the silent ranks that are not in `answering`, or
+    else those that the most ranks see as silent.
+    """
     if not missed:
         return None
     most = max(map(len, missed.values()))

@@ -1,7 +1,7 @@
 """Diagnoses jobs that run slowly because of a straggler, a slow codec or a slow link.
 
 Each rule says how much time its suspect has cost beyond what the median rank or link takes; the highest cost wins. The
-worst operation is left out of a cost unless it is long, since any rank loses its core now and then.
+worst operation is left out of a cost unless it is long, since any rank is descheduled now and then.
 """
 
 import statistics
@@ -66,7 +66,7 @@ def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Findin
     costs -= np.sort(costs)[(len(costs) - 1) // 2].clip(0)  # ranks may take turns
     if costs.max() < least:
         return
-    busy = np.array([_busy(report, row) for (report, _), row in zip(views.values(), table, strict=True)])
+    busy = np.array([_time_in_collectives(report, row) for (report, _), row in zip(views.values(), table, strict=True)])
     costs = np.minimum(costs, _median_high(busy) - busy)
     i = int(costs.argmax())
     if costs[i] < least:
@@ -80,7 +80,7 @@ def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Findin
     yield int(costs[i]), Verdict("straggler", [rank], describe(worst), sentence)
 
 
-def _busy(report: Report, row: np.ndarray) -> int:
+def _time_in_collectives(report: Report, row: np.ndarray) -> int:
     """Returns the nanoseconds that a rank spent in collectives of any communicator, during the events of `row`."""
     total = 0
     for group in report.groups:
@@ -112,9 +112,11 @@ def _slow_codec(views: Views, table: np.ndarray, least: float) -> Iterator[Findi
 
 
 def _transits(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarray]:
-    """Returns, by sender and receiver on different hosts, how long the receiver still waited in each collective after
-    the sender had posted its last message. Both count from when all ranks had arrived. -1 means that nothing was
-    sent."""
+    """Estimates each collective's network transit time, for each (sender, receiver) pair on different hosts.
+
+    That is how long the receiver still waited after the sender had posted its last message. Both sides measure from
+    when all ranks had arrived. -1 means that nothing was sent.
+    """
     first, count = int(table["sequence"][0, 0]), table.shape[1]
     posted, received = {}, {}
     for rank, (report, group) in views.items():

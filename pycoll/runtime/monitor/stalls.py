@@ -18,7 +18,10 @@ _ANY_SOURCE = -1
 
 
 class Wait(NamedTuple):
-    """A rank's wait in an operation that is under way or has failed. Ranks in one collective share `awaited`."""
+    """A rank's wait in a running or failed operation.
+
+    awaited: the ranks that it waits for. All ranks in one collective share this list object.
+    """
 
     event: np.void
     nanoseconds: int
@@ -67,7 +70,7 @@ def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
 
 
 def _is_often_late(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
-    """Whether the culprit has recently been about as late at least twice, and has arrived in the end."""
+    """Whether the culprit was similarly late at least twice recently but did arrive, which makes it a straggler."""
     recent = (group.events for report in reports for group in report.recent().groups)
     return wait.event["outcome"] != FAILED and any(
         np.count_nonzero((events["late"] == culprit) & (events["meet"] > wait.nanoseconds / 2)) > 1 for events in recent
@@ -84,14 +87,17 @@ def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tupl
 
 
 def _makes_other_calls(report: Report, message: np.void) -> bool:
-    """Whether the rank makes other calls, which means that a background thread is waiting for the message."""
+    """Whether the rank has made other calls while `message` is pending, so that only a background thread waits."""
     lately = max(message["started"] + _STALL_NS // 3, report.now - NEWS)
     return any(len(group.events) and group.events["enqueued"][-1] > lately for group in report.groups)
 
 
 def _absent_ranks(views: Views, members: list[int], sequence: int) -> list[int]:
-    """Returns the ranks that have not reached a collective; or else those without a report; or else those that arrived
-    after it had failed."""
+    """Returns the ranks to blame for a stalled collective.
+
+    These are the ranks that have not reached it, or else those without a report, or else those that arrived after it
+    had failed.
+    """
     if behind := sorted(rank for rank, (_, group) in views.items() if group.begun < sequence):
         return behind
     silent = [rank for rank in members if rank not in views]

@@ -24,11 +24,14 @@ def install() -> None:
     if "torch.optim.optimizer" in sys.modules:
         _count_steps()
         if journal().keeps_history:
-            _join_profiler()
+            _hook_profiler()
 
 
 def note_step(optimizer: object, *_: Any) -> None:
-    """Counts an optimizer's step as the rank's. Among several optimizers the first one counts, while it is in use."""
+    """Counts an optimizer's step as a training step of this rank.
+
+    With several optimizers, only the first one's steps count, until that optimizer is no longer used.
+    """
     if getattr(sys.modules["torch"].compiler, "is_compiling", bool)():
         return
     if journal().marks_steps or optimizer in uncounted:
@@ -47,7 +50,7 @@ def _count_steps() -> None:
 
 
 @once
-def _join_profiler() -> None:
+def _hook_profiler() -> None:
     from ..torch_internals.profiler import watch_profiles  # It imports torch.
 
     watch_profiles(_add_ranges)

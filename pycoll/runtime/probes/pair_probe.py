@@ -13,9 +13,9 @@ import numpy as np
 from .tournament import Pair
 
 _PINGS = 10  # The latency is the median of this many pings.
-_TRANSFERS = 3  # So many of one length must be slow before the link is blamed, and not a busy processor.
+_TRANSFERS = 3  # The minimum of transfers of one length, so that a busy processor is not taken for a slow link.
 _FIRST_BYTES, _MOST_BYTES = 16 << 10, 32 << 20
-_PAST_BURST = 256 << 10  # Fewer bytes may pass a rate limiter at the speed of the wire.
+_BURST_BYTES = 256 << 10  # Fewer bytes may pass a rate limiter at the speed of the wire.
 _STOP, _RECEIVE, _SEND = range(3)  # The lower rank of a pair sends these commands to the other one.
 
 
@@ -41,8 +41,8 @@ class Effort(NamedTuple):
     """The time budget of a probe. seconds: its approximate duration; slow and long links take more.
 
     limit: the seconds within which a direction's transfers should end. If TCP's window is still growing by then, the
-    rate is too low. enough: the bytes a second above which the caller needs no precision. farthest: over a longer round
-    trip nothing is transferred, and the rates are 0.
+    measured rate is too low. enough: the rate, in bytes a second, above which the measurement stops early. farthest:
+    the longest round trip at which rates are measured; beyond it they are 0.
     """
 
     seconds: float
@@ -52,7 +52,10 @@ class Effort(NamedTuple):
 
 
 def probe(comm: Any, pairs: Iterable[Pair], effort: Effort) -> list[Link]:
-    """Times this rank's pairs in the order that all ranks pass. Returns the links of which it is the lower rank."""
+    """Times the link of each pair that includes this rank. All ranks must pass the pairs in the same order.
+
+    Returns the results for the pairs in which this rank is the lower one.
+    """
     links = []
     for a, b in pairs:
         if comm.rank == a:
@@ -75,7 +78,7 @@ class _LinkEnd:
         return self._random[:count]
 
     def ask(self, command: int, count: int) -> float:
-        """Returns the seconds until the other end has received or sent `count` bytes."""
+        """Has the peer receive or send `count` bytes, as `command` says, and returns the seconds that this took."""
         x, begin = self._random_bytes(count), time.perf_counter()
         self.comm.send(np.array([command, count]), self.peer)
         if command == _RECEIVE:
@@ -108,9 +111,9 @@ def _measure_link(end: _LinkEnd, effort: Effort) -> Link:
 
 
 def _measure_rate(transfer: Callable[[int], float], trip: float, effort: Effort) -> float:
-    """Returns the bytes a second, not counting the round trip.
+    """Measures one direction's bandwidth in bytes a second, after subtracting the round-trip time `trip`.
 
-    Transfers grow until the rate, and not the delay, sets their time.
+    The transfers grow until bandwidth, and not latency, dominates their time.
     """
     count, wanted, spent = _FIRST_BYTES, effort.seconds / 15 + trip, 0.0
     times: list[float] = []
@@ -120,7 +123,7 @@ def _measure_rate(transfer: Callable[[int], float], trip: float, effort: Effort)
         times.append(max(seconds - trip, seconds / 8))
         # The first transfer of a length uses up a rate limiter's burst, and opens TCP's window.
         rate = count / min(times[1:] or times)
-        if spent + trip > effort.limit or (count >= _PAST_BURST and rate >= effort.enough):
+        if spent + trip > effort.limit or (count >= _BURST_BYTES and rate >= effort.enough):
             return rate
         if times[-1] < wanted and count < _MOST_BYTES:
             count, times = min(_MOST_BYTES, int(count * min(4, 1.5 * wanted / times[-1]))), []

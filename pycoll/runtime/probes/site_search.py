@@ -1,8 +1,8 @@
-"""Decides which pairs of hosts to time, and which sites that shows. All ranks decide alike, from one table.
+"""Groups hosts into sites by timing a sample of host pairs. All ranks compute the same result from shared data.
 
-Round trips divide the hosts into regions, and rates divide each region into sites. So the repeated transfers stay off
-the long links. Noise makes a pair look far or slow. One good measurement therefore joins two hosts, while it takes
-several bad ones to keep them apart.
+Round-trip times divide the hosts into regions, and bandwidths divide each region into sites. So repeated transfers
+avoid the long-distance links. Noise can only make a pair look farther or slower. One good measurement therefore groups
+two hosts together, while several bad ones are needed to separate them.
 """
 
 import itertools
@@ -22,7 +22,7 @@ _FAST_RATE = 1.5e9 / 8  # Above this rate a transfer depends more on the process
 _GAP_FACTOR = 3  # A link stands out if it is so many times as slow, or as long, as the best one.
 FAST_ENOUGH = _GAP_FACTOR * _FAST_RATE  # A higher rate would change no site.
 _SURVEY_ROUNDS = 8  # The survey for fast pairs takes this many rounds.
-_REPEATS = 3  # So many bad measurements keep hosts apart.
+_REPEATS = 3  # This many bad measurements are needed to separate hosts.
 _COMPARED_GROUPS = 32  # Groups of hosts are compared with so many of their successors.
 
 
@@ -30,10 +30,10 @@ class Network(Protocol):
     """The measurements that the search needs. Its methods are collective, and give all ranks the same result."""
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
-        """Times all pairs at once, in seconds."""
+        """Measures all pairs at once, and returns their round-trip times in seconds."""
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        """Times the links of these pairs, each host taking its pairs in this order."""
+        """Measures the latency and bandwidth of each pair. Each host measures its own pairs in the given order."""
 
     def is_late(self) -> bool: ...
 
@@ -55,7 +55,7 @@ class Found(NamedTuple):
 def find_sites(hosts: int, network: Network) -> Found:
     """Groups hosts into sites.
 
-    It takes O(log hosts) rounds, and two calls of the network for a few hosts that only distance divides.
+    It needs O(log hosts) rounds of measurements, and only two for a few hosts whose sites differ in latency alone.
     """
     return _Search(hosts, network).run()
 
@@ -66,7 +66,7 @@ class _Search:
         self._trips: dict[Pair, float] = {}
         self._links: dict[Pair, Link] = {}
         self._tries: list[Pair] = []
-        self._quiet_tries = Counter[Pair]()
+        self._idle_tries = Counter[Pair]()
 
     def run(self) -> Found:
         self._ping()
@@ -81,10 +81,10 @@ class _Search:
                 return self._result(regions)
             if self._network.is_late():
                 break
-            if pairs := _in_rounds(_unsettled_pairs(sites, regions, self._tries, 2), 2):
+            if pairs := _in_rounds(_undersampled_pairs(sites, regions, self._tries, 2), 2):
                 self._measure(pairs)
             elif pairs := self._outgoing_pairs(sites, regions):
-                self._quiet_tries.update(pairs)
+                self._idle_tries.update(pairs)
                 self._measure(pairs)
             elif self._is_confirmed(sites, regions):
                 return self._result(sites)
@@ -95,20 +95,21 @@ class _Search:
     def _ping(self) -> None:
         """Measures the round trips of a sample of pairs.
 
-        Neighbours in rank order often share a site. The other pairs are drawn, so that no order hides a site.
+        Neighbours in rank order often share a site. So those pairs are measured, along with random ones, so that the
+        result does not depend on the order.
         """
         hosts, rounds = self._hosts, 2 * self._hosts.bit_length()
         drawn = list(itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds))
         pairs = list(dict.fromkeys(itertools.chain(*drawn[:4], itertools.pairwise(range(hosts)), *drawn[4:])))
         for _ in range(_REPEATS):
             self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
-            if not (pairs := _in_rounds(_unsettled_pairs(self._regions(), [0] * hosts, self._trips, 1), rounds)):
+            if not (pairs := _in_rounds(_undersampled_pairs(self._regions(), [0] * hosts, self._trips, 1), rounds)):
                 return
 
     def _survey(self, regions: list[int], rounds: int) -> None:
         near = [pair for pair in self._trips if not _crosses(pair, regions)]
         if any(regions):  # Each further step would cost the long round trips.
-            self._measure(_in_rounds(near, rounds) + self._long_links(regions))
+            self._measure(_in_rounds(near, rounds) + self._pairs_between_regions(regions))
             return
         for _ in range(rounds // 2):
             self._measure(_in_rounds(near, 2))
@@ -132,7 +133,7 @@ class _Search:
         return _components(self._hosts, (pair for pair, trip in self._trips.items() if trip < limit))
 
     def _pairs_inside(self, groups: list[int]) -> list[Pair]:
-        """Returns the timed pairs that stay in a group, with the fastest last."""
+        """Returns the measured pairs whose two hosts are in the same group, sorted from slowest to fastest."""
         return sorted((pair for pair in self._links if not _crosses(pair, groups)), key=self._rate)
 
     def _fastest(self, groups: list[int]) -> dict[int, Pair]:
@@ -145,10 +146,10 @@ class _Search:
         fast = (pair for pair in self._pairs_inside(regions) if self._rate(pair) >= limits[regions[pair[0]]])
         return _components(self._hosts, fast)
 
-    def _long_links(self, regions: list[int]) -> list[Pair]:
-        """Returns one round of pairs between regions.
+    def _pairs_between_regions(self, regions: list[int]) -> list[Pair]:
+        """Returns disjoint pairs of hosts from different regions, to be measured in one round.
 
-        It measures their rate, and gives a host that was only delayed a second chance.
+        That gives the bandwidth between regions, and corrects the region of a host whose ping was only delayed.
         """
         pairs: list[Pair] = []
         busy, seen, sizes = set[int](), set[int](), Counter(regions)
@@ -161,23 +162,23 @@ class _Search:
         return pairs
 
     def _outgoing_pairs(self, sites: list[int], regions: list[int]) -> list[Pair]:
-        """Returns the fastest outgoing pairs of a few sites.
+        """Returns the fastest cross-site pair of each of a few sites, to be measured again.
 
-        They are timed again while most hosts rest, since those may share their processors.
+        Only a few are chosen so that most hosts are idle meanwhile, since hosts may share processors.
         """
         fastest, done = dict[int, Pair](), Counter[int]()
         for pair in self._pairs_inside(regions):
             for host in pair if _crosses(pair, sites) else ():
                 fastest[sites[host]] = pair
-                done[sites[host]] += self._quiet_tries[pair]
+                done[sites[host]] += self._idle_tries[pair]
         pairs = (fastest[site] for site in sorted(fastest, key=done.__getitem__) if done[site] < _REPEATS)
         # Between regions, to agree on the next step takes longer than to repeat this one.
         return _in_rounds(pairs, 1)[: 1 + max(sites) // 4] * (_REPEATS if any(regions) else 1)
 
     def _is_confirmed(self, sites: list[int], regions: list[int]) -> bool:
-        """Whether each divided region's fastest pair is still clearly faster when it is timed again.
+        """Measures each multi-site region's fastest pair again, and returns whether it still beats cross-site pairs.
 
-        It may only have spent a rate limiter's burst, or have run before the hosts got busy.
+        Its first result may have come from a rate limiter's burst, or from before the hosts got busy.
         """
         slow = {regions[pair[0]]: self._rate(pair) for pair in self._pairs_inside(regions) if _crosses(pair, sites)}
         pairs = [pair for region, pair in self._fastest(regions).items() if region in slow]
@@ -221,8 +222,11 @@ def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
     return [pair for each in rounds for pair in dict.fromkeys(each.values())]
 
 
-def _unsettled_pairs(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
-    """Returns a pair of hosts for each two groups of one region that have had too few tries. The hosts take turns."""
+def _undersampled_pairs(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
+    """Returns a pair of hosts to measure for every two groups of a region with fewer than `wanted` measurements.
+
+    The pairs are spread over each group's hosts, starting with the least measured ones.
+    """
     between, load = Counter[frozenset[int]](), Counter[int]()
     for pair in tries:
         between[frozenset(groups[host] for host in pair)] += 1

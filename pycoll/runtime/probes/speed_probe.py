@@ -18,9 +18,10 @@ _SEARCH_WINDOW, _PAIR_WINDOW = 200e3, 30e3
 
 
 def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -> LinkSpeed:
-    """Returns the speed of the site, or within a single site of the host, with the slowest outgoing link.
+    """Returns the speed of the slowest link between sites, or between hosts if there is only one site.
 
-    Noise only makes a pair look slow, so each one's best pair counts. round_trip: in seconds.
+    Noise can only make a pair look slower, so each site or host is rated by its fastest outgoing pair. round_trip: in
+    seconds.
     """
     group_of = site_of if any(site_of) else range(len(site_of))
     best: dict[int, float] = {}

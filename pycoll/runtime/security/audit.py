@@ -21,13 +21,13 @@ from .chains import ders_of
 from .credentials import Credentials
 
 # Bytes of the file that serve as locks: one held exclusively while appending, one shared by all live writers.
-_APPENDING, _PRESENT = 0, 1
+_APPEND_LOCK_BYTE, _WRITER_LOCK_BYTE = 0, 1
 _MAX_BATCH_RATE = 20  # batches per second; further events wait for flush()
 _EVENTS_PER_BATCH = 1000  # pending events that are written without waiting for flush()
 _MOST_PENDING = 10_000  # events, while the file cannot be written
 _LOCK_SECONDS, _CLOSE_LOCK_SECONDS = 0.05, 2.0  # to wait for another writer: normally, and at open and close
 _LONGEST_LINE = 1 << 16
-_NAMED_REFUSALS = 20  # logged individually for each reason, until none has come for _QUIET_SECONDS
+_MOST_LOGGED_REFUSALS = 20  # logged individually for each reason, until none has come for _QUIET_SECONDS
 _QUIET_SECONDS = 3600.0  # also the longest interval between two counts of refusals
 
 
@@ -40,8 +40,11 @@ class _ChainEnd(NamedTuple):
 
 
 @dataclass
-class _Flood:
-    """The refusals for one reason. Those that are not logged individually are counted, at intervals that double."""
+class _RefusalRateLimit:
+    """The rate limit for logging refusals with one reason.
+
+    After the first few, refusals are only counted, and the counts are logged at intervals that double.
+    """
 
     last: float
     named: int = 0
@@ -76,12 +79,12 @@ class AuditLog:
         self._pending: list[dict[str, Any]] = []
         self._lost = 0  # events for which there was no room
         self._batches: deque[float] = deque([-1.0], _MAX_BATCH_RATE)  # when the latest were written
-        self._floods: dict[str, _Flood] = {}
+        self._rate_limits: dict[str, _RefusalRateLimit] = {}
         self._own_end: _ChainEnd | None = None
         self._logged_certificate: Any = None  # the certificate that the file has already
         self._has_warned = False
         with suppress(BlockingIOError):  # A writer that is stopped while it closes has the byte to itself.
-            self._lock_byte(_PRESENT, fcntl.LOCK_SH, _CLOSE_LOCK_SECONDS)
+            self._lock_byte(_WRITER_LOCK_BYTE, fcntl.LOCK_SH, _CLOSE_LOCK_SECONDS)
 
     def record(self, event: str, **facts: Any) -> None:
         with self._lock:
@@ -91,14 +94,16 @@ class AuditLog:
                 self._write()
 
     def record_refusal(self, reason: str, **facts: Any) -> None:
-        """Logs a refusal, or only counts it during a flood. reason: one of a few words, so that a flood of one kind
-        hides no other."""
+        """Logs a refused connection, or only counts it if there have been many with this reason.
+
+        reason: one of a few fixed words. Each has its own rate limit, so that a flood of one kind hides no other.
+        """
         with self._lock:
-            moment, flood = time.monotonic(), self._floods.get(reason)
+            moment, flood = time.monotonic(), self._rate_limits.get(reason)
             if flood is None or (moment > flood.last + _QUIET_SECONDS and not flood.counted):
-                flood = self._floods[reason] = _Flood(moment)
+                flood = self._rate_limits[reason] = _RefusalRateLimit(moment)
             flood.last = moment
-            if flood.named < _NAMED_REFUSALS:
+            if flood.named < _MOST_LOGGED_REFUSALS:
                 flood.named, flood.due = flood.named + 1, moment + flood.pause
                 self.record("refusal", reason=reason, **facts)
             else:
@@ -129,7 +134,7 @@ class AuditLog:
             self._lost += 1
 
     def _count_refusals(self, moment: float) -> None:
-        for reason, flood in self._floods.items():
+        for reason, flood in self._rate_limits.items():
             if flood.counted and moment >= flood.due:
                 self._add("refusals", {"reason": reason, "count": flood.counted})
                 flood.counted, flood.pause = 0, min(2 * flood.pause, _QUIET_SECONDS)
@@ -153,12 +158,12 @@ class AuditLog:
             return
         self._batches.append(time.monotonic())
         try:
-            self._lock_byte(_APPENDING, fcntl.LOCK_EX, _CLOSE_LOCK_SECONDS if closing else _LOCK_SECONDS)
+            self._lock_byte(_APPEND_LOCK_BYTE, fcntl.LOCK_EX, _CLOSE_LOCK_SECONDS if closing else _LOCK_SECONDS)
             try:
                 self._append(closing and self._is_last_writer())
             finally:
                 if not closing:
-                    fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _APPENDING)
+                    fcntl.lockf(self._fd, fcntl.LOCK_UN, 1, _APPEND_LOCK_BYTE)
         except OSError as error:
             if closing or not (self._has_warned or isinstance(error, BlockingIOError)):
                 self._has_warned = True
@@ -166,7 +171,7 @@ class AuditLog:
 
     def _is_last_writer(self) -> bool:
         with suppress(BlockingIOError):
-            self._lock_byte(_PRESENT, fcntl.LOCK_EX, 0)
+            self._lock_byte(_WRITER_LOCK_BYTE, fcntl.LOCK_EX, 0)
             return True
         return False
 
@@ -205,8 +210,11 @@ class AuditLog:
         return fields
 
     def _chain_end(self, size: int) -> _ChainEnd:
-        """Returns the point at which the chain continues. If a line is missing that the file once had, the chain
-        continues after that line, so that the gap shows."""
+        """Returns the end of the hash chain, to which the next line is linked.
+
+        If a line is missing that the file once had, the chain continues from that line, so that verification shows the
+        gap.
+        """
         head = None
         with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
             fields = json.loads(form.head_of(self._path).read_bytes())

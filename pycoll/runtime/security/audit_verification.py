@@ -81,7 +81,7 @@ class _Reader:
             raise self._broken_chain_error(line)
         if _CHECKPOINT.match(body):
             try:
-                self._take_checkpoint(json.loads(line), body)
+                self._verify_checkpoint(json.loads(line), body)
             except Error:
                 raise
             except _MALFORMED:
@@ -105,7 +105,7 @@ class _Reader:
         first, last = self._signed + 1, self._summary.lines
         return Altered(first, f"one of lines {first} to {last} was changed, inserted or removed: {why}")
 
-    def _take_checkpoint(self, fields: dict[str, Any], body: bytes) -> None:
+    def _verify_checkpoint(self, fields: dict[str, Any], body: bytes) -> None:
         summary = self._summary
         check_version("audit", self._path, fields["version"], form.VERSION)
         if "certificate" in fields:

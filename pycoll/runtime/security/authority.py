@@ -62,8 +62,9 @@ class Authority:
         Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
         the secret must be random. A generated one has 128 random bits, and needs no slow hash.
 
-        They also depend on white space around the secret. So such a secret keeps its own key, and the CA of the
-        trimmed secret cross-signs it, which lets the holders of both forms meet.
+        Stored certificates and logs also depend on any white space around the secret. So an untrimmed secret keeps its
+        own key, and the CA of the trimmed secret cross-signs it, which lets holders of the two forms authenticate each
+        other.
         """
         if is_generated(secret):
             seed = hmac.digest(_SALT, secret.encode(), "sha256")

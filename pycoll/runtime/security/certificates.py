@@ -174,8 +174,10 @@ def _parse_revocations(pem: bytes) -> Any:
 
 
 def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T], wanted: str) -> list[T]:
-    """Parses every PEM block whose label ends with `label`. A damaged one is an error, since it may be one that
-    revokes."""
+    """Parses every PEM block in the file whose label ends with `label`.
+
+    A damaged block raises InvalidArgument instead of being skipped, since it may hold a revocation.
+    """
     text, found = read_text(operation, path), []
     # An end without a beginning matches too, and fails to parse.
     begin, end = (f"-----{word} [A-Z0-9 ]*{label}-----" for word in ("BEGIN", "END"))

@@ -30,8 +30,10 @@ def issuers_of(certificate: Any, candidates: Sequence[Any]) -> list[Any]:
 def chain_error(
     chain: Sequence[Any], authorities: Sequence[Any], revocations: Sequence[Any] = (), purpose: Purpose = ""
 ) -> str:
-    """Returns why OpenSSL refuses the chain's first certificate, as the end of a sentence about it; "" if it accepts
-    it."""
+    """Verifies the chain's first certificate with OpenSSL, and returns why it is rejected, or "".
+
+    The reason is a phrase such as "has expired at ...".
+    """
     openssl_version()
     code, text = _core.verify_chain(ders_of(chain), ders_of(authorities), ders_of(revocations), purpose)
     if not code:

@@ -82,13 +82,15 @@ class Credentials:
 
     @property
     def known(self) -> list[Any]:
-        """The certificates of all its CAs, trusted or not."""
+        """All CA certificates in these credentials, both intermediates and trust anchors."""
         return [*self.intermediates, *self.authorities]
 
     @cached_property
     def chain(self) -> list[Any]:
-        """The chain that it presents to peers. Intermediate CAs that it trusts are included, for a peer that has only
-        the root."""
+        """The certificate chain to present to peers.
+
+        It includes trusted intermediate CAs, for a peer that has only the root.
+        """
         issuers = issuers_of(self.certificate, self.known)
         return [
             self.certificate,
@@ -97,7 +99,7 @@ class Credentials:
 
     @cached_property
     def authority(self) -> Any:
-        """The trust anchor that stands for it in logs and messages."""
+        """The trust anchor of this certificate, which identifies its CA in logs and messages."""
         return anchor_of(self.chain, self.authorities) or self.authorities[0]
 
     @cached_property
@@ -117,8 +119,10 @@ class Credentials:
         return replace(self, lists=[*self.revocations.lists, *lists])
 
     def refusal_of(self, lists: Sequence[Any]) -> str:
-        """Returns why these lists are refused: they would make OpenSSL reject valid certificates. "" if they are
-        accepted."""
+        """Returns why new revocation lists must be refused, or "" if they are acceptable.
+
+        They are refused if they would make OpenSSL reject valid certificates.
+        """
         revocations = self.with_lists(lists).revocations
         if forged := [each for each in revocations.kept if each.is_forged]:
             return f"the {forged[0]} is damaged or from a different CA"
@@ -132,9 +136,9 @@ class Credentials:
         return f"with it, the certificate of {identity_of(self.certificate)} {error}" if is_new else ""
 
     def flaw(self, purpose: Purpose | None = None) -> str:
-        """Returns why peers would refuse the certificate, as the end of a sentence about it; "" if they would not.
+        """Returns why peers would reject the certificate, as a phrase such as "is revoked", or "".
 
-        purpose: None if either side of a connection will do.
+        purpose: the TLS role to check; None accepts a certificate that is valid as either client or server.
         """
         if purpose is None:
             return self.flaw("ssl_server") and self.flaw("ssl_client")

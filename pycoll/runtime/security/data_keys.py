@@ -26,7 +26,10 @@ Encrypt = KeySource | Sequence[KeySource] | None
 
 
 class WrongKey(InvalidArgument):
-    """The given keys do not decrypt a file. It is not damaged, so no older one may be used in its place."""
+    """Raised when none of the given keys decrypts a file.
+
+    The file is not damaged, so callers must not fall back to an older file.
+    """
 
 
 class Cipher:
@@ -40,7 +43,7 @@ class Cipher:
 
     @property
     def id(self) -> bytes:
-        """Names the key in files and messages, and tells nothing about it."""
+        """A public identifier of the key, for files and messages, which reveals nothing about the key."""
         from cryptography.hazmat.primitives.hashes import SHA512
         from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
@@ -73,9 +76,9 @@ class Cipher:
 
 
 class Keys:
-    """The keys that were passed as `encrypt=`. The first one writes, and all of them read.
+    """The keys that were passed as `encrypt=`. The first one encrypts, and any of them may decrypt.
 
-    Raises InvalidArgument for a value that is not a key. No message shows a value that may be one.
+    Raises InvalidArgument for a value that is not a key. Error messages never show a value that might be a key.
     """
 
     def __init__(self, operation: str, encrypt: Encrypt = None) -> None:
@@ -93,7 +96,10 @@ class Keys:
         return ", ".join(f"key {key.id.hex()}" if key else PLAIN for key in self._keys)
 
     def check_plain(self, source: object) -> None:
-        """Raises WrongKey unless a plain file may be read: whoever can write to its place could have made it."""
+        """Raises WrongKey unless the keys allow reading unencrypted files.
+
+        Anyone who can write to a file's location could have forged an unencrypted one.
+        """
         if None not in self._keys:
             raise WrongKey(
                 f"{self._operation}: {source} is not encrypted, wanted it encrypted with {self}; if you trust it, "
@@ -101,8 +107,10 @@ class Keys:
             )
 
     def unwrap(self, source: object, wrapped: bytes) -> Cipher:
-        """Returns the data key of `source`. Raises WrongKey, or InvalidArgument if a key matches only a part of
-        `wrapped`."""
+        """Decrypts the wrapped data key of `source`, and returns it.
+
+        Raises WrongKey if no key fits, and InvalidArgument if `wrapped` is damaged.
+        """
         named, keys = wrapped[:_ID_BYTES], [key for key in self._keys if key]
         for key in keys:
             secret = key.decrypt(wrapped[_ID_BYTES:], _WRAP_CONTEXT)

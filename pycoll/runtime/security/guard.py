@@ -80,8 +80,10 @@ class Guard:
         return fingerprint(self.credentials.authority.public_key())
 
     def denial(self, identity: Identity, actions: Sequence[str]) -> Denial | None:
-        """Returns why `identity` may do none of the actions now, or None. TLS has accepted its certificate at some
-        time."""
+        """Returns a Denial if `identity` is currently allowed none of `actions`, else None.
+
+        The certificate must have passed a TLS handshake earlier. This checks revocations, evictions and the policy.
+        """
         self._updates.note_peer(identity, self.credentials)
         if self.credentials.revocations.covers(identity):
             return Denial("revoked", f"the certificate of {identity} is revoked")
@@ -94,8 +96,10 @@ class Guard:
         return None
 
     def suspension(self, identity: Identity) -> Denial | None:
-        """Returns a denial while a policy or revocation file is unreadable, since it may be meant to deny anybody. A
-        job's members are exempt, or a typo would end the job."""
+        """Returns a Denial while a policy or revocation file is unreadable, since that file might deny the peer.
+
+        The job's current members are exempt, or a typo in the file would end the job.
+        """
         if not (unreadable := self.unreadable) or not self.policy.suspend_if_unreadable:
             return None
         # keyrefs() is a snapshot, so the listener's thread does not wait for this lock while it holds its own.
@@ -105,19 +109,24 @@ class Guard:
         return Denial("unreadable", f"access is suspended until {min(unreadable)} is corrected")
 
     def exclusion(self) -> str:
-        """Returns why this process may not be a member; "" if it may."""
+        """Returns why this process may not be a member (it is revoked, evicted or denied by the policy), or ""."""
         with self._lock:  # See evict_self().
             denial = self.denial(self.identity, ["join"])
         return denial.sentence if denial else ""
 
     def objection(self) -> str:
-        """Returns why the others would not start a job with this process; "" if they would."""
+        """Returns why other ranks would refuse a new connection from this process, or "".
+
+        Unlike exclusion(), it also verifies the certificate's chain and dates.
+        """
         flaw = self.credentials.flaw("ssl_client") or self.credentials.flaw("ssl_server")
         return f"the certificate of {self.identity} {flaw}" if flaw else self.exclusion()
 
     def for_observer(self) -> list[list[str]]:
-        """Returns credentials, as Credentials.hex(), for a process of this user, who could read the key or secret
-        anyway."""
+        """Returns credentials with which a local process of the same user can monitor the job, as Credentials.hex().
+
+        Such a process could read the key or the secret anyway.
+        """
         credentials = Credentials.issued_by(self._issuer, "observer") if self._issuer else self.credentials
         return credentials.hex()
 
@@ -172,8 +181,11 @@ class Guard:
             self.record("policy", **policy.facts())
 
     def evict(self, parties: Iterable[str], by: str) -> None:
-        """Evicts parties. Raises ValueError for the holders of the secret, since they could give themselves another
-        name."""
+        """Bars these parties from the job. by: who has asked for that, for the audit log.
+
+        Raises ValueError for the party of those who hold the job's secret, since they could certify themselves under
+        another name.
+        """
         with self._lock:
             for party in sorted(set(parties) - self.evicted):
                 if party == HOLDER:
@@ -189,8 +201,7 @@ class Guard:
             confirm()
 
     def verdicts(self) -> list[str]:
-        """Returns the input of another rank's inherit(): the revocation lists in hexadecimal, and the evicted
-        parties."""
+        """Returns the revocation lists in hexadecimal, and then the evicted parties, for another rank's inherit()."""
         lists = *self._updates.waiting(), *self.credentials.revocations.lists
         return [b"".join(ders_of(lists)).hex(), *sorted(self.evicted)]
 
@@ -203,7 +214,10 @@ class Guard:
     # ---- Members
 
     def add_link(self, link: Any, announced: bytes) -> None:
-        """Adds a _core.TcpLink with this context, whose ranks are reviewed from now on. announced: as in Renewals."""
+        """Registers a _core.TcpLink that uses this guard's TLS context, so that review() checks its ranks.
+
+        announced: the certificate that the link's other ranks have pinned for this rank.
+        """
         with self._lock:
             self._links.setdefault(link, _LinkState(Renewals(announced)))
 
@@ -218,7 +232,7 @@ class Guard:
 
     def review(self) -> None:
         """Applies new revocations, rechecks the members, and flushes the audit log. Call it a few times a second."""
-        self._updates.apply(self.credentials, self.spread, self._take_revocations)
+        self._updates.apply(self.credentials, self.spread, self._apply_revocations)
         self.cut_off()
         self._updates.warn_of_unknown_issuers(self.credentials.revocations)
         self._warn_of_expiry()
@@ -247,7 +261,7 @@ class Guard:
         for address, reason, sentence, certificate in link.take_refusals():
             self.record_refusal("data", address, Denial(reason, sentence), certificate)
 
-    def _take_revocations(self, lists: Sequence[Any]) -> None:
+    def _apply_revocations(self, lists: Sequence[Any]) -> None:
         with self._lock:
             self._load(self.credentials.with_lists(lists))
         for each in lists:

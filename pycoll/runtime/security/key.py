@@ -43,8 +43,11 @@ class Key:
 
     @property
     def is_drawn(self) -> bool:
-        """Whether pycoll has generated the key. Nobody else knows it then, so addresses carry it, and the job's user
-        can get it on the job's machines."""
+        """Whether pycoll has generated the key at random.
+
+        Nobody else knows such a key, so join addresses may include it, and the job's user can fetch it on the job's
+        machines.
+        """
         return self.kind in ("drawn", "local")
 
     def adopt(self, other: Key) -> None:
@@ -67,8 +70,10 @@ class Key:
         return _core.TlsContext.of_key(self.shared_key())
 
     def derived(self, audience: str) -> Key:
-        """Returns a key for the listeners of one audience. A random audience keeps out those who have not seen it, such
-        as this user's other jobs."""
+        """Derives a separate key for the listeners that the label `audience` names.
+
+        A random label keeps out processes that have not seen it, such as this user's other jobs.
+        """
         secret = "" if self.guard else hmac.new(self.secret.encode(), audience.encode(), "sha256").hexdigest()
         return replace(self, secret=secret, kind="given", audience=audience, parent_secret=self.secret)
 

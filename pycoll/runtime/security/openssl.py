@@ -6,5 +6,8 @@ from ... import _core
 
 
 def openssl_version() -> str:
-    """Loads Python's own library, if that is a shared one, or the system's. Raises TransportError if there is none."""
+    """Loads OpenSSL for the core, and returns its version. Raises TransportError if there is none.
+
+    It prefers the library of Python's ssl module, if that is a shared one, to the system's.
+    """
     return _core.openssl_version(getattr(_ssl, "__file__", ""))

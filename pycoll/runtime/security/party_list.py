@@ -1,4 +1,4 @@
-"""Reads a typed list of parties: names between commas, spaces or line ends, and comments after #."""
+"""Parses a user-written list of party names, separated by commas, spaces or line ends. Comments start with #."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Which roles and parties may do what.
+"""The access policy of a secure job: which roles and parties may perform which actions.
 
 Unknown keys and roles are refused. These forms are accepted with a warning, and read so that a slip admits nobody:
 
@@ -41,9 +41,9 @@ _WORD = re.compile(r"[\w.@-]+")
 class Policy:
     """The roles and "party:NAME" entries that are allowed each action. Those under `deny` are allowed nothing.
 
-    exact_names: whether `deny` matches only whole names in their case; see _matches(). as_typed: the actions and
-    entries that were decoded or trimmed for the other fields, and that also match as they are. lists: the denied names
-    that may be lists of parties.
+    exact_names: whether `deny` matches only whole names in their case; see _matches(). as_typed: (action, entry) pairs
+    in their original spelling, for entries that were percent-decoded or trimmed; both spellings match. lists: the
+    denied names that may be lists of parties.
     """
 
     join: tuple[str, ...] = ("member", "admin")
@@ -66,7 +66,7 @@ class Policy:
         return identity.role in getattr(self, action) or self._lists_party(identity.party, action)
 
     def denied_beyond(self, parties: Iterable[str]) -> list[str]:
-        """Returns the entries of `deny` that name a party, but none of `parties`."""
+        """Returns the party entries of `deny` that match none of `parties`."""
         known = set(parties)
         folded = set(map(_folded, known))
         return [entry for entry in self.deny if entry not in ROLES and not self._matches(entry, known, folded)]
@@ -156,8 +156,10 @@ def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
 
 
 def _describe_token(token: re.Match[str], wanted: str) -> str:
-    """Returns the end of a sentence about a token. It counts the lines before it, so call it only for reported
-    tokens."""
+    """Returns the error phrase "has TOKEN in line N, wanted ...".
+
+    It counts the lines before the token, which is slow, so call it only for tokens that are reported.
+    """
     line = token.string.count("\n", 0, token.start()) + 1
     return f"has {token[0]} in line {line}, wanted {wanted}"
 
@@ -191,8 +193,10 @@ def _suspicious_tokens(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[
 
 
 def _members_of(text: str) -> Iterator[list[re.Match[str]]]:
-    """Yields the tokens of each key and its value in a valid JSON object. `json` keeps neither lines nor repeated
-    keys."""
+    """Yields, for each member of a valid JSON object, the tokens of its key and value.
+
+    The json module cannot be used for this, since it drops line numbers and repeated keys.
+    """
     member, depth = [], 0
     for token in _TOKEN.finditer(text, text.index("{") + 1, text.rindex("}")):
         member.append(token)

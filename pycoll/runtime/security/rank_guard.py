@@ -1,4 +1,4 @@
-"""The guard of a rank: one for a process, with an audit log and a thread that follows its files."""
+"""Creates a process's Guard, with its audit log and a thread that reloads its files when they change."""
 
 import atexit
 import os
@@ -21,8 +21,8 @@ from .guard import Guard, facts_of
 from .policy import POLICY, Policy
 
 _REVIEW_SECONDS = 0.25  # between two reviews
-_KEPT = "the previous one stays in effect"
-_SUSPENDED = (
+_KEPT_MESSAGE = "the previous one stays in effect"
+_SUSPENDED_MESSAGE = (
     "until it is corrected, all but a job's current members are refused (a policy with "
     '"suspend_if_unreadable": false would keep the previous file instead)'
 )
@@ -56,7 +56,10 @@ _guards: PerProcess[dict[Sources, Guard]] = PerProcess(lambda _: None)
 
 
 def guard_of_caller(operation: str, sources: Sources) -> Guard:
-    """Returns a guard for a command that calls a job and ends. Raises InvalidArgument and TransportError."""
+    """Returns a guard without an audit log or a file watcher, as a short-lived command that contacts a job needs.
+
+    Raises InvalidArgument and TransportError.
+    """
     if sources.folder:
         guard = Guard(Credentials.read(operation, sources.folder), folder=sources.folder)
     else:
@@ -116,7 +119,7 @@ class _FileWatcher:
         if sources.folder:
             self._loaders |= {sources.folder / name: self._load_identity for name in (CERTIFICATE, KEY)}
             self._loaders[sources.folder / REVOCATIONS] = self._load_revocations
-        self._stamps = {path: _stamp(path) for path in self._loaders}
+        self._stamps = {path: _file_stamp(path) for path in self._loaders}
         self._failed: set[Path] = set()
 
     def follow(self, guard: Guard) -> None:
@@ -130,7 +133,7 @@ class _FileWatcher:
                 log.warning("secure: the members' certificates could not be rechecked: %r", error)
 
     def _reload(self, guard: Guard) -> None:
-        before, self._stamps = self._stamps, {path: _stamp(path) for path in self._loaders}
+        before, self._stamps = self._stamps, {path: _file_stamp(path) for path in self._loaders}
         failed, self._failed = self._failed, set()
         for path, load in self._loaders.items():
             if not (has_changed := before[path] != self._stamps[path]) and path not in failed:
@@ -139,11 +142,13 @@ class _FileWatcher:
                 load(guard)
             except (Error, OSError) as error:
                 if load == self._load_identity:
-                    log.warning("%s; %s", error, _KEPT)
+                    log.warning("%s; %s", error, _KEPT_MESSAGE)
                     continue
                 self._failed.add(path)
                 if path in failed and (has_changed or path.name not in guard.unreadable):
-                    log.warning("%s; %s", error, _SUSPENDED if guard.policy.suspend_if_unreadable else _KEPT)
+                    log.warning(
+                        "%s; %s", error, _SUSPENDED_MESSAGE if guard.policy.suspend_if_unreadable else _KEPT_MESSAGE
+                    )
                     guard.unreadable |= {path.name}
 
     def _load_policy(self, guard: Guard) -> None:
@@ -160,7 +165,7 @@ class _FileWatcher:
         guard.renew(Credentials.read("secure", self._folder))
 
 
-def _stamp(path: Path) -> tuple[int, int, int] | None:
+def _file_stamp(path: Path) -> tuple[int, int, int] | None:
     with suppress(OSError):
         status = path.stat()
         return status.st_ino, status.st_size, status.st_ctime_ns

@@ -1,4 +1,7 @@
-"""Gossip of renewed certificates. Without it, revoking a rank's old one would expel it where it is not connected."""
+"""Spreads renewed certificates among the ranks by gossip.
+
+Otherwise, revoking a rank's old certificate would get it expelled by ranks that have not seen the new one.
+"""
 
 import json
 from collections import defaultdict
@@ -24,7 +27,10 @@ class Renewals:
         self._sent: dict[int, int] = {}  # by neighbour: the count at the last message to it
 
     def exchange(self, link: Any, own: bytes) -> None:
-        """Pins what the neighbours have sent, and sends each what is new to it. own: the current certificate."""
+        """Pins the renewed certificates that neighbours have sent, and sends each neighbour those that it lacks.
+
+        own: this rank's current certificate.
+        """
         if own != self._announced:
             self._announced = own
             self._add(link.rank, self._count, own)

@@ -1,4 +1,4 @@
-"""Revocation lists that come while a process runs. Each takes effect and is passed on, or the log says why not."""
+"""Applies and forwards certificate revocation lists that arrive while a process runs, or logs why it cannot."""
 
 import logging
 import threading
@@ -34,8 +34,10 @@ class RevocationUpdates:
         self._issuers: dict[Any, Revocations | None] = {}
 
     def offer(self, encoded: bytes, credentials: Credentials, *, is_relayed: bool) -> str:
-        """Queues lists, and returns why they are refused, or "". They are judged together, since one may lift what
-        another revokes."""
+        """Queues revocation lists, and returns why any are refused, or "".
+
+        They are checked together, since one list may undo a revocation in another.
+        """
         try:
             lists = [x509.load_der_x509_crl(each) for each in der.split(encoded)]
         except (ValueError, x509.InvalidVersion) as error:
@@ -77,8 +79,10 @@ class RevocationUpdates:
             self._issuers[issuer] = None if is_known else credentials.revocations
 
     def warn_of_unknown_issuers(self, revocations: Revocations) -> None:
-        """Warns of a peer's unknown CA that may be revoked. Only a handshake sees that CA's certificate, and it applies
-        only one list of the CA above."""
+        """Warns if a peer's intermediate CA, whose certificate this process lacks, may have been revoked.
+
+        Only a TLS handshake sees that CA's certificate, and it checks only one revocation list of the parent CA.
+        """
         for issuer, checked in self._issuers.copy().items():
             if checked is None:
                 continue

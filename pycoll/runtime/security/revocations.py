@@ -51,11 +51,11 @@ class RevocationList:
         return frozenset(entry.serial_number for entry in self.signed)
 
     def lifts(self, serial: int) -> bool:
-        """Whether its entry for one of its serials ends a revocation."""
+        """Whether the list's entry for `serial`, which must exist, undoes a revocation (removeFromCRL)."""
         return is_removal(next(entry for entry in self.signed if entry.serial_number == serial))
 
     def is_later(self, other: RevocationList) -> bool:
-        """Dates are whole seconds, so the numbers decide between equal ones."""
+        """Whether this list is newer than `other`. Dates are whole seconds, so CRL numbers break ties."""
         if self.date == other.date and self.number is not None and other.number is not None:
             return self.number > other.number
         return self.date > other.date
@@ -136,7 +136,10 @@ class Revocations:
         return revoked
 
     def may_revoke_issuer(self, issuer: Any, since: Revocations) -> bool:
-        """Whether a CA of that name may have been revoked unseen. Only a handshake has an unknown CA's certificate."""
+        """Whether the CA named `issuer` may have been revoked by a list that is newer than those in `since`.
+
+        For a CA whose certificate this process lacks, only a new TLS handshake can tell for sure.
+        """
         if self is since or named_like(name := comparable(issuer), self._known):
             return False
         return any(since.lacks(each) for each in self.kept if each.signer.name != name)
@@ -152,7 +155,7 @@ class Revocations:
         return all(each and each.path_length == 0 for each in constraints)
 
     def caveat(self, given: RevocationList) -> str:
-        """Returns why a list may not do what its sender expects, as the end of a sentence about it; or ""."""
+        """Returns why a list may not have its intended effect, as a phrase such as "is indirect; ...", or ""."""
         if later := self.replaced.get(given):
             return f"is ignored, because the {later} is later"
         if given.scope and given.scope.indirect_crl:
@@ -162,7 +165,7 @@ class Revocations:
         return ""
 
     def lacks(self, given: RevocationList) -> bool:
-        """Whether `given` names a certificate that no list in effect does."""
+        """Whether `given` has a serial number that is in none of the same signer's lists in effect."""
         return bool(given.serials.difference(*(each.serials for each in self.kept if each.signer == given.signer)))
 
 

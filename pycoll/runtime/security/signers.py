@@ -53,9 +53,10 @@ def signer_of(signed: Any, known: Sequence[Any]) -> Signer:
 
 
 def check_signatures(operation: str, path: Path, content: Sequence[Any], known: Sequence[Any]) -> None:
-    """Finds damage in a file's certificates or lists by their signatures, where one of the known CAs has made them.
+    """Detects damaged certificates or revocation lists in a file, by verifying those that a known CA has signed.
 
-    Raises InvalidArgument if a key id names that CA. A name may also be that of a former key, so it only warns.
+    A wrong signature raises InvalidArgument if the CA is identified by its key id. If only its name matches, the
+    signature may be from a former key of that CA, so it only warns.
     """
     for signed in content:
         claimed = extension(signed, x509.AuthorityKeyIdentifier)

@@ -1,4 +1,4 @@
-"""The key that a user's jobs have where no launcher and no variable gives them one: a file, made on first use."""
+"""The per-user key file, created on first use, for jobs that get no key from a launcher or the environment."""
 
 import os
 import time
@@ -48,7 +48,7 @@ def user_secret() -> str:
 
 
 def keys_differ() -> str:
-    """Returns the end of a sentence about two processes that do not accept each other, with the remedies."""
+    """Returns the part of an error message that says that two processes have different keys, and how to fix that."""
     cause = f" ({_last_error})" if _last_error else ""
     return (
         f"the keys differ{cause}; copy {key_file()} from one host to all others, or set the same PYCOLL_SECRET on all"

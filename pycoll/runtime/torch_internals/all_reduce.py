@@ -25,7 +25,7 @@ def _is_real(tensor: Any) -> bool:
     return type(tensor) is torch.Tensor and not tensor.is_complex()
 
 
-def _is_known(function: Any) -> bool:
+def _is_torch_all_reduce(function: Any) -> bool:
     """Whether this is torch's own all_reduce, with the signature that the fast path has."""
     if getattr(function, "__globals__", None) is not vars(c10d) or function.__defaults__ != (_SUM, None, False):
         return False
@@ -42,7 +42,7 @@ def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None
     world = c10d._world
-    if not (_is_known(original) and hasattr(world, "_default_pg") and hasattr(world, "pg_coalesce_state")):
+    if not (_is_torch_all_reduce(original) and hasattr(world, "_default_pg") and hasattr(world, "pg_coalesce_state")):
         warn_unsupported("patch dist.all_reduce", "small all-reduces will be slower")
         return
     names, coalescing = {id(op): name for op, name in operations.items()}, world.pg_coalesce_state

@@ -39,9 +39,10 @@ class _Parameters(list[Any]):
 
 
 def per_rank(state: dict[str, Any], parameters: Collection[Any] = ()) -> dict[str, Any]:
-    """Marks a state dict as this rank's own. optim.checkpoint.states_of() reads what loading makes of it.
+    """Returns a copy of a state dict with a marker that makes torch.distributed.checkpoint save it for each rank.
 
-    parameters: this rank's, if they differ between ranks, since the checkpoint's model is then a mixture of all.
+    After loading, optim.checkpoint.states_of() extracts the ranks' states. parameters: this rank's parameters, if they
+    differ between ranks, since the checkpoint's model is then a mixture of all ranks'.
     """
     if planners := sys.modules.get("torch.distributed.checkpoint.default_planner"):  # It is slow to import.
         patch_planners(planners.DefaultSavePlanner, planners.DefaultLoadPlanner)
@@ -49,13 +50,13 @@ def per_rank(state: dict[str, Any], parameters: Collection[Any] = ()) -> dict[st
 
 
 def is_loaded(state: Any) -> bool:
-    """Whether this is a marked dict that a checkpoint was loaded into."""
+    """Whether `state` is a dict from per_rank() into which a checkpoint has been loaded."""
     return isinstance(state, Mapping) and state.keys() == {BY_RANK}
 
 
 @once
 def patch_planners(saver: Any, loader: Any) -> None:
-    """Wraps set_up_planner of these classes."""
+    """Patches set_up_planner() of a save and a load planner class, so that they handle dicts from per_rank()."""
     save: Any = getattr(saver, "set_up_planner", None)
     load: Any = getattr(loader, "set_up_planner", None)
     if not save or not load or list(inspect.signature(load).parameters)[1:3] != ["state_dict", "metadata"]:
@@ -67,20 +68,20 @@ def patch_planners(saver: Any, loader: Any) -> None:
 
     @functools.wraps(load)
     def set_up_loading(self: Any, state_dict: Any, metadata: Any = None, *args: Any, **kwargs: Any) -> Any:
-        for prefix, state in list(_marked(state_dict)) if metadata else ():
-            _request(state, prefix, metadata.state_dict_metadata)
+        for prefix, state in list(_per_rank_dicts(state_dict)) if metadata else ():
+            _prepare_for_load(state, prefix, metadata.state_dict_metadata)
         return load(self, state_dict, metadata, *args, **kwargs)
 
     saver.set_up_planner, loader.set_up_planner = set_up_saving, set_up_loading
 
 
-def _marked(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yields the marked dicts, each with the prefix of its keys in a checkpoint."""
+def _per_rank_dicts(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields each dict from per_rank() in a nested state dict, with the prefix of its keys in a checkpoint."""
     if isinstance(tree, dict) and BY_RANK in tree:
         yield prefix, tree
     elif isinstance(tree, (dict, list)):
         for key, child in tree.items() if isinstance(tree, dict) else enumerate(tree):
-            yield from _marked(child, f"{prefix}{key}.")
+            yield from _per_rank_dicts(child, f"{prefix}{key}.")
 
 
 def _keyed_by_rank(tree: Any) -> Any:
@@ -91,15 +92,18 @@ def _keyed_by_rank(tree: Any) -> Any:
     if isinstance(tree, dict) and BY_RANK in tree:
         state = {**tree, BY_RANK: None, PARAMETERS: list(tree[BY_RANK] or ())}
         return {BY_RANK: {f"rank{world_position()[0]}": (state,)}}  # The planners do not look into tuples.
-    if not any(_marked(tree)):
+    if not any(_per_rank_dicts(tree)):
         return tree
     if isinstance(tree, list):
         return [_keyed_by_rank(child) for child in tree]
     return {key: _keyed_by_rank(child) for key, child in tree.items()}
 
 
-def _request(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
-    """Changes a marked dict in place, so that it loads the states that this rank takes over, or else another's."""
+def _prepare_for_load(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
+    """Rewrites a dict from per_rank() in place, so that its keys select the saved states for this rank to load.
+
+    These are the states of the saved ranks that equal this rank modulo the world size, or else one other rank's state.
+    """
     (rank, ranks), start = world_position(), f"{prefix}{BY_RANK}.rank"
     if saved := sorted(int(key.removeprefix(start)) for key in keys if key.startswith(start)):
         wanted = [each for each in saved if each % ranks == rank] or [saved[rank % len(saved)]]
@@ -119,7 +123,10 @@ def _request(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
 
 
 def _only_saved(tree: Any, prefix: str, paths: set[str], unread: set[str]) -> Any:
-    """Returns the entries that are among `paths`, and empty dicts, which have no key. Removes them from `unread`."""
+    """Returns `tree` with only the entries that the checkpoint has, and removes their keys from `unread`.
+
+    paths: the checkpoint's keys and their prefixes. Empty dicts are kept too, since they have no key in a checkpoint.
+    """
     unread.discard(prefix[:-1])
     if isinstance(tree, list):
         return [_only_saved(child, f"{prefix}{i}.", paths, unread) for i, child in enumerate(tree)]

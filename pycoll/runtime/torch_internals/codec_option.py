@@ -24,19 +24,21 @@ stepped_optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDiction
 
 
 class Option(NamedTuple):
-    """The codec that PYCOLL_CODEC names, and the lines that report its effect."""
+    """The codec that PYCOLL_CODEC names, with methods that report its effect on stderr."""
 
     codec: str
 
     def say(self, sentence: str, topic: str = "") -> None:
-        """Writes the line, unless this process has written it, or another on that topic."""
+        """Writes a message to stderr, unless this process has already written it, or another with the same `topic`."""
         if (topic or sentence) not in _reported:
             _reported.add(topic or sentence)
             sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
 
     def say_of_model(self, kind: str, groups: Sequence[Any], sentence: str) -> None:
-        """Writes a line about a model, on the first rank of its process groups; on the job's first rank for models of a
-        single rank."""
+        """Writes a message about a model, only on the rank that is first in all of the model's process groups.
+
+        If these groups have one rank each, the job's rank 0 writes it.
+        """
         if not any(group.rank() for group in [each for each in groups if each.size() > 1] or [dist.group.WORLD]):
             self.say(f"{kind} {sentence}")
 
@@ -47,8 +49,10 @@ class Option(NamedTuple):
 
 
 class UseWatch:
-    """Reports if rank 0 trains parameters that the option does not reach: after an optimizer's first steps, or at
-    exit."""
+    """Warns if rank 0 trains parameters whose gradients PYCOLL_CODEC cannot compress.
+
+    It checks after an optimizer's first steps, and at exit.
+    """
 
     def __init__(self, option: Option) -> None:
         self._option, self._has_model = option, False
@@ -68,7 +72,7 @@ class UseWatch:
         atexit.register(lambda: self._report(0) if self._rank_zero_pid == os.getpid() else None)
 
     def note_model(self, model: Any, parameters: Iterable[torch.Tensor]) -> None:
-        """Registers a model that is reported separately, with the parameters whose gradients it averages."""
+        """Registers a DDP or FSDP2 model and the parameters that it averages, so that they cause no warning here."""
         if model not in self._models:
             self._has_model = True
             self._models[model] = {id(each): each.numel() * each.requires_grad for each in parameters}
@@ -91,7 +95,11 @@ class UseWatch:
             self._report(others)
 
     def _count_others(self, optimizer: Any) -> int:
-        """Marks its parameters as stepped, and returns how many elements have gradients from no noted model."""
+        """Returns how many of the optimizer's elements have gradients but belong to no model from note_model().
+
+        It also marks the optimizer's parameters as stepped. The elements of models' parameters that no optimizer has
+        stepped are subtracted, since this optimizer may hold copies of them.
+        """
         own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
         models = list(self._models.values())
         for counts in models:

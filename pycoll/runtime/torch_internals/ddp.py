@@ -31,7 +31,7 @@ def _patch() -> None:
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     original = getattr(kind, "_pre_forward", None)
     if original is None:
-        _warn()
+        _warn_undetected()
         return
     is_compiling = torch.compiler.is_dynamo_compiling
 
@@ -50,7 +50,7 @@ def _patch() -> None:
 def averages_any(model: Any, parameters: list[torch.Tensor]) -> bool:
     """Whether this DistributedDataParallel averages the gradient of one of the parameters."""
     if not hasattr(model, "_module_parameters"):
-        _warn()
+        _warn_undetected()
         return False
     return not set(map(id, parameters)).isdisjoint(map(id, model._module_parameters))
 
@@ -62,7 +62,7 @@ def ddp_models_of(parameters: list[torch.Tensor]) -> list[Any]:
     return [model for model in models if model is not None and averages_any(model, parameters)]
 
 
-def _warn() -> None:
+def _warn_undetected() -> None:
     warn_unsupported(
         "detect DistributedDataParallel", "optimizers will not warn about it, and compress_hook may not resume exactly"
     )

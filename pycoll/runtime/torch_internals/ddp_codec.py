@@ -1,4 +1,4 @@
-"""PYCOLL_CODEC: a DistributedDataParallel without a communication hook gets pycoll's."""
+"""Implements PYCOLL_CODEC for DistributedDataParallel, by giving pycoll's communication hook to models without one."""
 
 # No postponed annotations: DDP compares those of a hook with its own types.
 import functools
@@ -22,7 +22,7 @@ _DEFAULT_BUCKET_BYTES = 25 << 20
 _KEEP_BUCKETS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_named_params")
 
 
-class _Route:
+class _ReplaceableHook:
     """A replaceable communication hook. DDP accepts only one hook, ever, so this one forwards buckets, and a script can
     still register its own later."""
 
@@ -31,7 +31,7 @@ class _Route:
         self.model, self.watch = weakref.ref(model), watch
 
 
-def _forward_bucket(route: _Route, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+def _forward_bucket(route: _ReplaceableHook, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     if (model := route.model()) is not None:  # Only a bucket shows that DDP averages: a script may stay in no_sync().
         route.watch.note_model(model, model._module_parameters)
     return route.hook(bucket)
@@ -40,13 +40,13 @@ def _forward_bucket(route: _Route, bucket: dist.GradBucket) -> torch.futures.Fut
 def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     """Patches DistributedDataParallel. Call it once. If that is not possible, it raises and leaves DDP as it is.
 
-    load: returns the module pycoll.torch.ddp.default_hook, which `import torch` is not to wait for.
+    load: returns the module pycoll.torch.ddp.default_hook, which is imported lazily to keep `import torch` fast.
     """
     kind: Any = torch.nn.parallel.distributed.DistributedDataParallel
     construct, pre_forward, register = kind.__init__, kind._pre_forward, kind.register_comm_hook
     register_in_reducer, signature = dist._register_comm_hook, inspect.signature(construct)
     broadcast, make_join_hook = dist._broadcast_coalesced, kind.join_hook
-    routes: weakref.WeakKeyDictionary[Any, _Route | None] = weakref.WeakKeyDictionary()
+    routes: weakref.WeakKeyDictionary[Any, _ReplaceableHook | None] = weakref.WeakKeyDictionary()
     connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
     # The models whose bucket size is pycoll's, with their own options and the parameters that they average.
     resized: weakref.WeakKeyDictionary[Any, tuple[dict[str, Any], torch.nn.Module]] = weakref.WeakKeyDictionary()
@@ -55,9 +55,9 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         watch.note_model(model, model._module_parameters)
         option.say_of_model("DistributedDataParallel", [model.process_group], f"stays as it is, since {obstacle}")
 
-    def route_of(model: Any) -> _Route | None:
-        if not (obstacle := _obstacle(model) or load().known_obstacle(model.process_group)):
-            route = _Route(load().DefaultHook(model.process_group, option, connections), model, watch)
+    def route_of(model: Any) -> _ReplaceableHook | None:
+        if not (obstacle := _why_unsupported(model) or load().known_obstacle(model.process_group)):
+            route = _ReplaceableHook(load().DefaultHook(model.process_group, option, connections), model, watch)
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _forward_bucket)
                 return route
@@ -74,7 +74,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
     def construct_with_buckets(self: Any, *args: Any, **kwargs: Any) -> None:
         arguments = signature.bind_partial(self, *args, **kwargs).arguments
         size = None
-        if _leaves_buckets_open(arguments) and isinstance(group := _group_of(arguments), dist.ProcessGroup):
+        if _may_choose_bucket_size(arguments) and isinstance(group := _group_of(arguments), dist.ProcessGroup):
             trained = [parameter for parameter in arguments["module"].parameters() if parameter.requires_grad]
             may_measure = arguments.get("init_sync", True)  # Only then is construction collective.
             size = kwargs["bucket_cap_mb"] = load().bucket_mib(group, option, trained, may_measure=may_measure)
@@ -142,8 +142,10 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
 
 
 def _averaged_parameters(model: Any) -> torch.nn.Module:
-    """Returns a module of the parameters that a new DDP averages. It keeps them, whatever the script later does to its
-    own."""
+    """Returns a new Module that holds only the parameters that a newly constructed DDP model averages.
+
+    It preserves that set, even if the script later changes its own module.
+    """
     averaged, module = set(model._build_params_for_reducer()[0]), torch.nn.Module()
     module._parameters.update((name, each) for name, each in model.module.named_parameters() if each in averaged)
     return module
@@ -167,7 +169,7 @@ def _group_of(arguments: dict[str, Any]) -> Any:
     return arguments.get("process_group") or dist.group.WORLD
 
 
-def _leaves_buckets_open(arguments: dict[str, Any]) -> bool:
+def _may_choose_bucket_size(arguments: dict[str, Any]) -> bool:
     module = arguments.get("module")
     if not isinstance(module, torch.nn.Module) or not dist.is_initialized():
         return False  # DDP will say what is wrong.
@@ -178,7 +180,7 @@ def _has_sparse_gradients(module: torch.nn.Module) -> bool:
     return any(getattr(each, "sparse", False) is True for each in module.modules())
 
 
-def _obstacle(model: Any) -> str:
+def _why_unsupported(model: Any) -> str:
     if getattr(model, "_comm_hooks", None):
         return _OWN_HOOK
     if getattr(model, "_use_python_reducer", False) or not hasattr(model, "reducer"):

@@ -1,4 +1,4 @@
-"""Keeps torch.compile out of the backend, whose Python it would take for the program's own.
+"""Keeps torch.compile from compiling the backend's Python code as if it were the program's own.
 
 torch.compiler.disable does the same, but it takes seconds to import, and its wrapper costs as much as a short call.
 """

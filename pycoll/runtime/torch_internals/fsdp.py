@@ -1,4 +1,4 @@
-"""Reads from FSDP2's internals what it does not tell its custom collectives or an optimizer."""
+"""Reads information from FSDP2's internals that FSDP2 does not give to custom collectives or optimizers."""
 
 import sys
 from typing import Any

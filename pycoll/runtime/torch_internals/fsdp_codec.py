@@ -1,4 +1,4 @@
-"""PYCOLL_CODEC: finds the models of FSDP2 without importing it, which would add seconds to `import torch`."""
+"""Implements PYCOLL_CODEC for FSDP2 models, without importing FSDP2, which would add seconds to `import torch`."""
 
 import functools
 import sys
@@ -21,8 +21,9 @@ _MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
 def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
     """Patches FSDP2's backward pass. Call it once. load: returns the module pycoll.torch.fsdp.default_fsdp.
 
-    A model is set up in a pass in which all its ranks meet, since one replica may run other passes by itself. A
-    pipeline's schedule runs every backward pass without synchronization, and then calls post_backward() to reduce.
+    Compression is set up in a backward pass that synchronizes gradients over all of the model's ranks, since one
+    replica may run other passes by itself. A pipeline's schedule runs every backward pass without synchronization, and
+    then calls post_backward() to reduce.
     """
     insert = _composable_state._insert_module_state
     connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
@@ -31,7 +32,7 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
 
     def begin_pass(root: Any) -> None:
         groups = [group for state in root._state_ctx.all_states for group in param_groups_of(state)]
-        if not any(map(_meets_all_ranks, groups)):
+        if not any(map(_reduces_over_all_ranks, groups)):
             deferred[id(root._comm_ctx)] = root
             return
         deferred.pop(id(root._comm_ctx), None)
@@ -56,7 +57,7 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
 
         @functools.wraps(original_post)
         def post_backward(self: Any, *args: Any) -> Any:
-            if _meets_all_ranks(self) and (root := deferred.get(id(self.comm_ctx))):
+            if _reduces_over_all_ranks(self) and (root := deferred.get(id(self.comm_ctx))):
                 begin_pass(root)
             return original_post(self, *args)
 
@@ -75,6 +76,6 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
         _composable_state._insert_module_state = insert_and_patch
 
 
-def _meets_all_ranks(group: Any) -> bool:
+def _reduces_over_all_ranks(group: Any) -> bool:
     has_replicas = hasattr(group.mesh_info, "replicate_process_group")
     return bool(group.reduce_grads and (group.all_reduce_grads or not has_replicas))

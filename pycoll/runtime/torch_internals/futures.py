@@ -12,8 +12,10 @@ from ...errors import Error
 
 
 def refuse_waits(is_fork: Callable[[], bool]) -> None:
-    """Makes wait() raise Error for any unfinished future while is_fork(). torch does not tell which futures depend on
-    ours."""
+    """Patches torch's Future.wait() to raise Error for any unfinished future if is_fork() is true.
+
+    It covers all futures, since torch does not tell which ones depend on pycoll's.
+    """
     future: Any = torch._C.Future
     wait = future.wait
 

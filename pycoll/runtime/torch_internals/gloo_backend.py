@@ -1,5 +1,7 @@
-"""The object that group._get_backend() returns. torch and frameworks look for a timeout only in NCCL's and Gloo's
-classes."""
+"""The object that group._get_backend() returns for a pycoll process group.
+
+It poses as Gloo's backend, since torch and frameworks look for a timeout only in NCCL's and Gloo's classes.
+"""
 
 from datetime import timedelta
 from typing import Any

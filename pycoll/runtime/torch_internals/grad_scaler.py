@@ -1,4 +1,4 @@
-"""Patches of torch.amp.GradScaler, which tells neither an optimizer nor a hook of its scale before gradients are sent.
+"""Patches torch.amp.GradScaler, so that optimizers and hooks can learn the loss scale before gradients are sent.
 
 scale() marks the backward passes of its results, unscale_() runs a hook, step() records its optimizer, and update()
 ends an iteration. Their results do not change.
@@ -70,7 +70,7 @@ def watch_unscaling(prepare: Callable[[list[torch.Tensor]], None]) -> None:
 
 @once
 def watch_scalers() -> None:
-    """Patches scale(), step() and update()."""
+    """Patches GradScaler's scale(), step() and update(), for scaler_of_pass() and the table `iterations`."""
     kind, engine = torch.amp.GradScaler, torch.autograd.Variable._execution_engine
     has_methods = all(hasattr(kind, name) for name in ("scale", "step", "update"))
     if not (has_methods and hasattr(engine, "queue_callback") and hasattr(torch._C, "_current_graph_task_id")):
@@ -80,7 +80,7 @@ def watch_scalers() -> None:
     @functools.wraps(original_scale)
     def scale(self: Any, outputs: Any) -> Any:
         scaled = original_scale(self, outputs)
-        return _marked(self, scaled) if self.is_enabled() else scaled
+        return _with_backward_hooks(self, scaled) if self.is_enabled() else scaled
 
     @functools.wraps(original_step)
     def step(self: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
@@ -95,12 +95,12 @@ def watch_scalers() -> None:
     kind.scale, kind.step, kind.update = scale, step, update
 
 
-def _marked(scaler: Any, scaled: Any) -> Any:
+def _with_backward_hooks(scaler: Any, scaled: Any) -> Any:
     if isinstance(scaled, torch.Tensor):
         if scaled.requires_grad:
             scaled.register_hook(lambda _: _begin_pass(scaler))
         return scaled
-    marked = (_marked(scaler, each) for each in scaled)
+    marked = (_with_backward_hooks(scaler, each) for each in scaled)
     return type(scaled)(marked) if isinstance(scaled, (list, tuple)) else marked
 
 

@@ -10,23 +10,26 @@ _searching = threading.Lock()  # Ranks may be threads, and one must not unfreeze
 
 
 def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
-    """Returns all instances of the class, including those that only wait to be collected.
+    """Returns all instances of the class, including unreachable ones that have not been garbage-collected yet.
 
     older: objects that the instances refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
     """
     older = list(older)
     with _searching:
-        found = _visible((kind, *set(map(type, older))))
+        found = _unfrozen_instances((kind, *set(map(type, older))))
         if not set(map(id, older)) <= set(map(id, found)) and gc.get_freeze_count():  # Counting is slow.
             gc.unfreeze()
-            found = _visible((kind,))
+            found = _unfrozen_instances((kind,))
             gc.freeze()
     return [each for each in found if isinstance(each, kind)]
 
 
-def _visible(kinds: tuple[type, ...]) -> list[Any]:
-    """Returns the unfrozen instances of these classes. The scan runs in one call of C code, since a thread that is
-    filling a tuple fails if another thread refers to that tuple."""
+def _unfrozen_instances(kinds: tuple[type, ...]) -> list[Any]:
+    """Returns all instances of these classes that gc.freeze() has not hidden.
+
+    The scan runs in a single C call, during which no other thread runs: a thread that is building a tuple fails if this
+    one holds a reference to that tuple.
+    """
     types: set[type] = set(kinds)
     new = list(kinds)
     while new:

@@ -40,7 +40,7 @@ def _cpp_refcount(instance: Any) -> int:
 
 @functools.cache
 def can_count() -> bool:
-    """Whether the count may be read, and is where it is expected."""
+    """Whether _cpp_refcount() works with this torch: the release was tested, and a self-test passes."""
     if torch.__version__.partition("+")[0] not in _TESTED:
         return False
     for instance in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):

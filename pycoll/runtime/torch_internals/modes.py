@@ -1,4 +1,4 @@
-"""Whether a call has to pass through torch's dispatcher, and how the backend's own tensor operations stay unseen."""
+"""Detects when a call must pass through torch's dispatcher, and hides the backend's tensor operations from modes."""
 
 import functools
 import operator
@@ -21,7 +21,7 @@ _ABOVE_KERNELS = (
     *("FuncTorchDynamicLayerFrontMode", "FuncTorchDynamicLayerBackMode"),
 )
 _KEYS = [getattr(_C.DispatchKey, name, None) or _C._parse_dispatch_key(name) for name in _ABOVE_KERNELS]
-_HIDDEN = functools.reduce(operator.or_, [_C.DispatchKeySet(key) for key in _KEYS if key is not None])
+_EXCLUDED_KEYS = functools.reduce(operator.or_, [_C.DispatchKeySet(key) for key in _KEYS if key is not None])
 
 #: True where a compiled graph may wait for the tensors of an asynchronous call that was made outside it.
 graphs_await_tensors: Callable[[], bool] = _C._distributed_c10d._allow_inflight_collective_as_graph_input
@@ -32,12 +32,15 @@ increment_versions = _C._increment_version
 
 
 def counts_writes() -> bool:
-    """Whether a copy that this thread makes now would increment a version. Below a mode or a subclass, none does."""
+    """Whether an in-place operation on this thread would now increment a tensor's version counter.
+
+    It would not inside the __torch_dispatch__ of a mode or a tensor subclass.
+    """
     return not _C._dispatch_tls_is_dispatch_key_excluded(_C.DispatchKey.ADInplaceOrView)
 
 
 def has_mode() -> bool:
-    """Whether a mode, a tracer or a transform of torch.func is to see this thread's operators."""
+    """Whether a dispatch mode, a tracer or a torch.func transform is active on this thread."""
     if _modes() or _is_tracing() or _C._are_functorch_transforms_active():
         return True
     return _any_thread_has_mode() and _C._dispatch_tls_is_dispatch_key_included(_C.DispatchKey.PreDispatch)
@@ -58,12 +61,15 @@ def awaited(argument: Any) -> Any:
 def unobserved(function: Callable[..., Any], *arguments: Any) -> Any:
     """Calls `function` as if it were a C++ kernel: no mode, subclass or autograd sees its operators, and it may write
     to inference tensors."""
-    with _C.DisableTorchFunction(), _C._ExcludeDispatchKeyGuard(_HIDDEN):
+    with _C.DisableTorchFunction(), _C._ExcludeDispatchKeyGuard(_EXCLUDED_KEYS):
         return function(*arguments)
 
 
 def copy_by_subclass(to: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
-    """Runs to.copy_(source) inside unobserved(), where one of the two handles its own operators. Returns `to`."""
+    """Runs to.copy_(source) with __torch_dispatch__ enabled again, and returns `to`.
+
+    It is for use inside unobserved(), when one of the two tensors is a subclass that implements its own operators.
+    """
     keys = _C.DispatchKey
     with (
         _python_dispatch._disable_current_modes(),

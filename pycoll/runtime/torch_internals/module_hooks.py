@@ -1,4 +1,4 @@
-"""Hooks of modules that belong to an optimizer, and so must not become part of the model.
+"""Module hooks that pycoll's optimizers install, and that stay out of copies, pickles and exports of the model.
 
 Scripts copy, pickle and export a model between steps. With a hook of register_forward_pre_hook(), pickle and
 torch.jit.script would fail. torch calls the items() of forward hooks, whereas TorchScript compiles their values().
@@ -83,8 +83,10 @@ def _values(hooks: Any) -> Any:
 
 @once
 def _exempt_from_warning() -> None:
-    """Hides pycoll's global hooks from a compiled module, which would warn that they also run for its wrapper. They are
-    meant to."""
+    """Patches torch so that a compiled module does not warn that pycoll's global hooks also run for its wrapper.
+
+    That behaviour is intended.
+    """
     if original := getattr(torch.nn.modules.module, "_has_any_global_hook", None):
 
         @not_compiled

@@ -1,7 +1,7 @@
-"""Process groups in Python as the kernels of torch.ops.c10d, where modes and tensor subclasses see their calls.
+"""Registers kernels for torch.ops.c10d that call Python process groups, so that modes and subclasses see the calls.
 
-torch's own kernels want a backend in C++. Ours run just before them, and pass other groups' calls on. That costs those
-groups a call of Python, so the kernels are registered only when one of our groups first enters the dispatcher.
+torch's own kernels require a C++ backend. pycoll's run just before them, and redispatch the calls of other groups. That
+costs those groups a Python call, so the kernels are registered only when a pycoll group first uses the dispatcher.
 """
 
 import functools
@@ -21,7 +21,7 @@ from .dynamo import not_compiled
 from .modes import unobserved
 
 _Key = torch._C.DispatchKey
-_BELOW = torch._C._dispatch_keyset_full_after(_Key.BackendSelect)
+_KEYS_AFTER_BACKEND_SELECT = torch._C._dispatch_keyset_full_after(_Key.BackendSelect)
 _MILLISECOND = timedelta(milliseconds=1)
 #: The fields of a call's options, by their names as arguments of an operator.
 _FIELDS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp", "device_ids": "device_ids"}
@@ -44,7 +44,7 @@ _caller = _Caller()
 
 
 class Dispatchable:
-    """A process group that the kernels call."""
+    """A mixin for process groups whose torch.ops.c10d calls are handled by pycoll's kernels."""
 
     def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
         """Runs an operator and returns its Work. arguments: those of the group's method, without its options. options:
@@ -63,7 +63,10 @@ def register_kernels(operators: Sequence[str]) -> None:
 
 
 def dispatch(group: Any, name: str, arguments: Sequence[Any], options: Any) -> dist.Work:
-    """Calls an operator as the method of a C++ group does. arguments: those of that method, without its options."""
+    """Calls the operator torch.ops.c10d.`name` on the group, as a C++ process group's method would.
+
+    arguments: the arguments of that method, without its options.
+    """
     operator, parameters = _operator(name)
     outer, _caller.works = _caller.works, []
     try:
@@ -101,7 +104,7 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     if isinstance(group, _Boxer):
         raise _Boxed(values["reduce_op"])
     if not isinstance(group, Dispatchable) or keys.has(_Key.Meta):
-        return operator.redispatch(keys & _BELOW, *given)
+        return operator.redispatch(keys & _KEYS_AFTER_BACKEND_SELECT, *given)
     options = {field: values.pop(parameter) for parameter, field in _FIELDS.items() if parameter in values}
     if "timeout" in values:
         options["timeout"] = values.pop("timeout") * _MILLISECOND
@@ -120,10 +123,10 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
 
 def owned_by_cpp(work: dist.Work) -> dist.Work:
     """Returns a C++ Work that keeps the Python one alive, and forwards wait() and get_future() to it."""
-    return dist.ProcessGroup.barrier(_Holder(work), c10d.BarrierOptions())
+    return dist.ProcessGroup.barrier(_WorkHolder(work), c10d.BarrierOptions())
 
 
-class _Holder(dist.ProcessGroup):
+class _WorkHolder(dist.ProcessGroup):
     def __init__(self, work: dist.Work) -> None:
         super().__init__(0, 1)
         self._work = work
@@ -133,8 +136,10 @@ class _Holder(dist.ProcessGroup):
 
 
 class _Boxer(dist.ProcessGroup):
-    """A group that serves to box a ReduceOp, which only C++ can do. C++ boxes it for a call on this group, and the
-    kernel ends that call by raising _Boxed."""
+    """A dummy process group, used to convert a ReduceOp to its boxed (TorchScript) form, which only C++ can do.
+
+    torch boxes the op for an allreduce on this group, and the kernel then raises _Boxed with the result.
+    """
 
 
 class _Boxed(Exception):

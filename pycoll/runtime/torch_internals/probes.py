@@ -27,16 +27,16 @@ def _require(holds: object, otherwise: str) -> None:
         raise Error(otherwise)
 
 
-def _nested(code: Any) -> Iterator[CodeType]:
+def _nested_code(code: Any) -> Iterator[CodeType]:
     if isinstance(code, CodeType):
         yield code
         for constant in code.co_consts:
-            yield from _nested(constant)
+            yield from _nested_code(constant)
 
 
 def _code_in(file: str) -> list[CodeType]:
     """Returns all code objects in one of torch's files, without importing it."""
-    return list(_nested(SourceFileLoader("probed", str(Path(torch.__file__).parent / file)).get_code("probed")))
+    return list(_nested_code(SourceFileLoader("probed", str(Path(torch.__file__).parent / file)).get_code("probed")))
 
 
 def _uses(file: str, name: str) -> bool:
@@ -48,7 +48,7 @@ def _require_names(file: str, *names: str) -> None:
         _require(_uses(file, name), f"torch/{file} does not use {name}")
 
 
-class _Done(dist.Work):
+class _CompletedWork(dist.Work):
     def wait(self, timeout: Any = None) -> bool:
         return True
 
@@ -70,7 +70,7 @@ def _mock_world(**methods: Any) -> Iterator[Any]:
         dist.destroy_process_group()
 
 
-def _clipping() -> None:
+def _probe_clipping() -> None:
     from .clipping import watch_clipping
 
     seen: list[Any] = []
@@ -83,7 +83,7 @@ def _clipping() -> None:
     _require(len(seen) == 2, "clipping bypasses the patch")
 
 
-def _grad_scaler() -> None:
+def _probe_grad_scaler() -> None:
     from .grad_scaler import iterations, scaler_of_pass, watch_scalers, watch_unscaling
 
     seen: list[Any] = []
@@ -100,7 +100,7 @@ def _grad_scaler() -> None:
     _require(scaler not in iterations, "update() bypasses the patch")
 
 
-def _ddp() -> None:
+def _probe_ddp() -> None:
     from .ddp import watch_ddp
 
     seen: list[Any] = []
@@ -116,7 +116,7 @@ def _ddp() -> None:
     _require_names("distributed/distributed_c10d.py", "_update_default_pg")
 
 
-def _fsdp() -> None:
+def _probe_fsdp() -> None:
     folder = "distributed/fsdp/_fully_shard"
     _require_names("distributed/_composable_state.py", "_module_state_mapping", "WeakKeyDictionary")
     _require_names(f"{folder}/_fully_shard.py", "_get_fsdp_state")
@@ -134,12 +134,12 @@ def _fsdp() -> None:
     _require_names(f"{folder}/_fsdp_param_group.py", "mesh_info", "replicate_process_group")
 
 
-def _planners() -> None:
+def _probe_planners() -> None:
     names = "DefaultSavePlanner", "DefaultLoadPlanner", "set_up_planner", "state_dict_metadata", "flatten_state_dict"
     _require_names("distributed/checkpoint/default_planner.py", *names)
 
 
-def _data_loader() -> None:
+def _probe_data_loader() -> None:
     from .data_loader import calling_loader
 
     seen: list[Any] = []
@@ -154,12 +154,12 @@ def _data_loader() -> None:
     _require(loader in seen, "a sampler cannot find its loader")
 
 
-def _checkpoint_callers() -> None:
+def _probe_checkpoint_callers() -> None:
     functions = "_init_optim_state", "_get_optim_state_dict", "_load_optim_state_dict"
     _require_names("distributed/checkpoint/state_dict.py", *functions, "full_state_dict")
 
 
-def _profiler() -> None:
+def _probe_profiler() -> None:
     from .profiler import watch_profiles
 
     seen: list[Any] = []
@@ -169,14 +169,14 @@ def _profiler() -> None:
     _require("aten::ones" in seen, "the end of a profile bypasses the patch")
 
 
-def _frames() -> None:
+def _probe_frames() -> None:
     from .frames import torch_caller
 
     seen: list[Any] = []
 
     def record(*_: Any) -> dist.Work:
         seen.append((torch_caller(1), torch_caller(2)))
-        return _Done()
+        return _CompletedWork()
 
     with _mock_world(broadcast=record, send=record, recv=record) as group:
         _require(list(group.backends) == ["cpu"], "a new group's backends are not found")
@@ -186,7 +186,7 @@ def _frames() -> None:
     _require_names("distributed/_shard/sharded_tensor/api.py", "_get_backend_name")
 
 
-def _all_reduce() -> None:
+def _probe_all_reduce() -> None:
     from .all_reduce import add_fast_path
 
     seen: list[Any] = []
@@ -196,14 +196,14 @@ def _all_reduce() -> None:
         raise NotImplementedError
 
     order = SimpleNamespace(pending={})
-    with _mock_world(allreduce=lambda *_: _Done(), _comm=property(communicator), _order=order) as group:
+    with _mock_world(allreduce=lambda *_: _CompletedWork(), _comm=property(communicator), _order=order) as group:
         add_fast_path(type(group), type(group).allreduce, {})
         with suppress(NotImplementedError):
             dist.all_reduce(torch.ones(1))
     _require(seen, "dist.all_reduce bypasses the patch")
 
 
-def _gloo_backend() -> None:
+def _probe_gloo_backend() -> None:
     from .frames import called_by_flight_recorder
     from .gloo_backend import BackendView
 
@@ -217,7 +217,7 @@ def _gloo_backend() -> None:
     _require(seen == [timeout], "a new timeout does not reach the backend")
 
 
-def _dynamo() -> None:
+def _probe_dynamo() -> None:
     from .dynamo import frame_skipper, not_compiled
 
     _require(frame_skipper(), "Dynamo cannot be told to skip a function")
@@ -225,7 +225,7 @@ def _dynamo() -> None:
     _require_names("_dynamo/eval_frame.py", "_torchdynamo_disable")
 
 
-def _modes() -> None:
+def _probe_modes() -> None:
     from torch.utils._python_dispatch import TorchDispatchMode
 
     from .modes import OBSERVERS, has_mode, is_ordinary, unobserved
@@ -236,7 +236,7 @@ def _modes() -> None:
         unobserved(torch.ones, 1)
 
 
-def _operators() -> None:
+def _probe_operators() -> None:
     from . import operators
 
     seen: list[Any] = []
@@ -244,7 +244,7 @@ def _operators() -> None:
     class Group(dist.ProcessGroup, operators.Dispatchable):
         def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
             seen.append(options["reduceOp"].op)
-            return _Done()
+            return _CompletedWork()
 
     options = dist.AllreduceOptions()
     options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
@@ -253,7 +253,7 @@ def _operators() -> None:
     _require(seen == [dist.ReduceOp.MAX], "torch.ops.c10d does not reach a group in Python")
 
 
-def _functional() -> None:
+def _probe_functional() -> None:
     """Checks what the kernels of torch/functional.py rely on: the operators' argument counts, and a kernel of torch's
     to which they pass other backends' calls."""
     for name, count in (("all_gather_into_tensor_out", 4), ("batch_p2p_ops", 5)):
@@ -263,7 +263,7 @@ def _functional() -> None:
             _require(has_kernel and len(arguments) == count, f"{name} has changed")
 
 
-def _registration() -> None:
+def _probe_registration() -> None:
     from _pycoll_startup.torch import register
 
     register()
@@ -271,7 +271,7 @@ def _registration() -> None:
     _require("PYCOLL" not in list(dist.Backend._plugins.keys()), "the backend affects Gloo's groups")
 
 
-def _lifetime() -> None:
+def _probe_lifetime() -> None:
     from .frames import called_by_destroy
 
     seen: list[bool] = []
@@ -281,7 +281,7 @@ def _lifetime() -> None:
     _require_names("nn/parallel/distributed.py", "_set_forward_pass_work_handle")
 
 
-def _replace_gloo() -> None:
+def _probe_replace_gloo() -> None:
     from _pycoll_startup.replace_gloo import is_supported
 
     _require(is_supported(), "process groups are created in a way that pycoll does not support")
@@ -291,24 +291,24 @@ def _replace_gloo() -> None:
 
 #: The names are those of docs/reference/process.md.
 PROBES: dict[str, Callable[[], None]] = {
-    "registration": _registration,
-    "all_reduce": _all_reduce,
-    "stack frames": _frames,
-    "timeouts": _gloo_backend,
-    "Dynamo": _dynamo,
-    "dispatch modes": _modes,
-    "c10d operators": _operators,
-    "functional collectives": _functional,
-    "lifetime": _lifetime,
-    "Gloo replacement": _replace_gloo,
-    "clipping": _clipping,
-    "GradScaler": _grad_scaler,
-    "DDP": _ddp,
-    "FSDP2": _fsdp,
-    "checkpoint planners": _planners,
-    "DataLoader": _data_loader,
-    "profiler": _profiler,
-    "checkpoint callers": _checkpoint_callers,
+    "registration": _probe_registration,
+    "all_reduce": _probe_all_reduce,
+    "stack frames": _probe_frames,
+    "timeouts": _probe_gloo_backend,
+    "Dynamo": _probe_dynamo,
+    "dispatch modes": _probe_modes,
+    "c10d operators": _probe_operators,
+    "functional collectives": _probe_functional,
+    "lifetime": _probe_lifetime,
+    "Gloo replacement": _probe_replace_gloo,
+    "clipping": _probe_clipping,
+    "GradScaler": _probe_grad_scaler,
+    "DDP": _probe_ddp,
+    "FSDP2": _probe_fsdp,
+    "checkpoint planners": _probe_planners,
+    "DataLoader": _probe_data_loader,
+    "profiler": _probe_profiler,
+    "checkpoint callers": _probe_checkpoint_callers,
 }
 
 

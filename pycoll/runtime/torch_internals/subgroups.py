@@ -20,8 +20,9 @@ def subgroup(group: Any, ranks: Sequence[int]) -> Any:
     """Returns the group of these ranks of `group`, with its backends and timeout. torch destroys it with the default
     group.
 
-    The first call makes it, and is collective over `ranks`. Every rank of the job must get as many as the others, since
-    torch hashes the number of a rank's groups into the names of split_group() and of use_local_synchronization.
+    The first call makes it, and is collective over `ranks`. Every rank of the job must create the same number of
+    subgroups, since torch hashes the number of a rank's groups into the names of split_group() and of
+    use_local_synchronization.
     """
     members = [dist.get_global_rank(group, rank) for rank in ranks]
     name = f"{c10d._world.pg_names[group]}:{'-'.join(map(str, members))}"

@@ -1,4 +1,4 @@
-"""A hook of Module.zero_grad(), which leaves no trace on a parameter without a gradient."""
+"""A hook on Module.zero_grad(), whose calls cannot otherwise be detected for parameters without a gradient."""
 
 import functools
 from collections.abc import Callable

@@ -164,7 +164,8 @@ def test_metrics_need_a_certificate(running):
 @pytest.mark.parametrize("transport", ["tcp", "shm"])
 @pytest.mark.parametrize("how", ["evicted", "revoked"])
 def test_a_member_is_put_out_and_stays_out(tmp_path, monkeypatch, how, transport):
-    monkeypatch.setattr("pycoll.runtime.monitor.observer._SPREADING", DEADLINE)  # Else a busy rank is cut off untold.
+    # Otherwise a busy rank is disconnected before it gets the revocation list.
+    monkeypatch.setattr("pycoll.runtime.monitor.observer._REVOCATION_TIMEOUT", DEADLINE)
     with job_of(tmp_path, TRANSPORT=transport) as job:
         parties(tmp_path, dave="member")  # Its list is from before the revocation.
         if how == "evicted":
