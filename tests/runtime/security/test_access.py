@@ -236,9 +236,7 @@ def test_a_message_is_not_received_once_close_has_ended_its_send(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "each"), [("shm", 1), ("tcp", 4)])
-def test_a_rank_has_as_many_descriptors_as_documented(transport, each):
-    """docs/reference/launching.md has these numbers."""
-
+def test_descriptors_grow_at_most_linearly_with_the_ranks(transport, each):
     def body(comm):
         comm.alltoall(np.ones(1024 * comm.size))
         assert len(os.listdir("/proc/self/fd")) - inherited <= 20 + each * comm.size
