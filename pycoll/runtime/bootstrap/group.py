@@ -319,7 +319,8 @@ def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_m
     )
     if rank == 0:
         ranks, nodes = counted(rendezvous.size, "rank"), counted(len(roster.nodes()), "node")
-        log.info("%s on %s over %s, %s here", ranks, nodes, (world or memory).name, counted(cores, "core"))
+        tls = " with TLS" if transport == "tcp" and is_encrypted(link) else ""
+        log.info("%s on %s over %s%s, %s here", ranks, nodes, (world or memory).name, tls, counted(cores, "core"))
     offload = None
     if roster.link and not roster.why_not_mpi():
         ranks_in_mpi = [peer.mpi_rank for peer in roster.peers]

@@ -100,6 +100,18 @@ def test_packets_show_nothing(start, key_file):
     assert stat.S_IMODE(key_file.stat().st_mode) == 0o600
 
 
+@on_hosts
+@pytest.mark.parametrize(("variables", "transport"), [({}, "tcp with TLS"), ({"PYCOLL_SECURE": "0"}, "tcp")])
+def test_the_log_says_whether_tls_is_on(variables, transport):
+    def body(rank):
+        os.environ.update(variables, PYCOLL_LOG="info")
+        with redirect_stderr(io.StringIO()) as said:
+            by_hand().barrier()
+        assert rank or f"2 ranks on 2 nodes over {transport}, " in said.getvalue(), said.getvalue()
+
+    run_on_hosts((0, 1), body)
+
+
 def before_gloo():
     by_hand()
     os.environ["MASTER_PORT"] = str(int(os.environ["MASTER_PORT"]) + 1)
