@@ -40,6 +40,7 @@ class Traced(_core.Communicator):
 
     def _note_generation(self, generation: int, lost: Collection[int] = ()) -> None:
         self._journal.generation = max(generation, self._journal.generation)
+        self._journal.lost |= set(lost)
         if not is_thread():
             set_generation(self._journal.generation)
         if self._observer and lost:
@@ -47,7 +48,7 @@ class Traced(_core.Communicator):
 
     def _forget_job(self) -> None:
         """Forgets this process's member number and peers, which it then takes from the next group that it joins."""
-        self._journal.size = 0
+        self._journal.size, self._journal.lost = 0, frozenset()
         if self._observer:
             self._observer.forget([self.world_rank(rank) for rank in range(self.size)])
 

@@ -8,11 +8,13 @@ from typing import Any
 import numpy as np
 
 from ..base.arguments import check_name, check_whole
+from ..base.logger import log
 from ..base.migrations import lift_batches
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..runtime.membership.follower import Change, Follower, follower_of
 from ..runtime.messages.agreement import agreement
+from ..runtime.monitor.journal import journal
 from ..training.state.state_dicts import VERSION, Entries
 from .ledger import Ledger
 from .loader import Loader, loader_of
@@ -179,6 +181,7 @@ class Batches:
         """
         cursor = self._cursor
         cursor.check_size(comm.size)
+        cursor.warns_of_losses = False
         if members is not None:
             cursor.ledger.lose(set(cursor.plan.members) - set(members), cursor.used)
         cursor.commit((comm.rank, cursor.plan_move(comm, cursor.prefetched)))
@@ -192,6 +195,7 @@ class Cursor(Follower):
 
     ledger: Ledger
     used: int
+    warns_of_losses = True  # until the program shows that it redistributes batches, or has been warned
 
     def __init__(self, epochs: Epochs, comm: Communicator, weights: list[float]) -> None:
         self._epochs, self.rank, self.member = epochs, comm.rank, comm.members[comm.rank]
@@ -246,6 +250,16 @@ class Cursor(Follower):
         self.follow(new)
         self.handed, self.pass_begin = prefetched, -in_pass
 
+    def warn_of_skipped_samples(self) -> None:
+        """Warns once, on the first survivor, if the plan still gives samples to a lost rank."""
+        if self.warns_of_losses and (lost := journal().lost) and not lost.isdisjoint(self.plan.members):
+            self.warns_of_losses = False
+            if self.member == next((each for each in self.plan.members if each not in lost), None):
+                log.warning(
+                    "Batches: a lost rank's share of each batch is skipped; to divide it among the survivors, pass "
+                    "the Batches to a pycoll.Handover, and call its grow() after each step"
+                )
+
     def check_size(self, size: int) -> None:
         if size > (batch := self._epochs.batch):
             raise InvalidArgument(f"Batches: a batch has {batch} samples, wanted one for each of {size} ranks")
@@ -299,6 +313,7 @@ class _Pass:
             cursor.used += 1
             cursor.ledger.take()
         if has_next:
+            cursor.warn_of_skipped_samples()
             samples = plan.share(cursor.handed - 1, cursor.member)
             return self._loader.task(samples, plan.epoch) if self._loader else samples
         if cursor.used == len(plan):

@@ -8,6 +8,7 @@ import signal
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import pytest
 from support.growing_training import run
@@ -16,6 +17,7 @@ torch = pytest.importorskip("torch")
 from torch.utils.data import DataLoader  # noqa: E402
 
 import pycoll  # noqa: E402
+from pycoll.base.logger import log  # noqa: E402
 
 COUNT, BATCH = 120, 12  # an epoch has 10 batches
 
@@ -130,6 +132,32 @@ def test_gradients_that_the_program_averages() -> None:
         assert (model[0] == -1).all(), model[0]
 
     run(3, 0, body, lost=frozenset({1}))
+
+
+@pytest.mark.parametrize("redistributes", ["nothing", "Handover", "move"])
+@pytest.mark.parametrize("continues", ["communicator", "optimizer"])
+def test_skipped_samples_cause_one_warning(continues: str, redistributes: str) -> None:
+    def body(comm: pycoll.Communicator, me: int, _: Any) -> None:
+        going, model = pycoll.ContinuingCommunicator(comm), torch.nn.ParameterList([torch.zeros(COUNT)])
+        optimizer = pycoll.DistributedOptimizer(torch.optim.SGD(model, 1.0), comm=going, on_failure="continue")
+        batches = pycoll.data.Batches(COUNT, BATCH, going)
+        handover = pycoll.Handover(model, optimizer, batches, going) if redistributes == "Handover" else None
+        with mock.patch.object(log, "warning", lambda text, *_: print(text)):
+            for step, mine in enumerate(batches):
+                if (me, step) == (0, 2):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if continues == "optimizer":
+                    model[0][mine].sum().backward()
+                    optimizer.step()
+                else:
+                    going.barrier()
+                if handover and step % 5 == 0:
+                    handover.grow(step)
+                if redistributes == "move" and step % 5 == 0:
+                    batches.move(going.grow())
+
+    said = "".join(run(3, 0, body, lost=frozenset({0})))
+    assert said.count("a lost rank's share of each batch is skipped") == (redistributes == "nothing")
 
 
 def test_set_epoch_keeps_a_position_that_was_just_loaded() -> None:

@@ -94,6 +94,8 @@ class Handover:
         given += [(each, True) for each in self._user_followers]
         self._followers: list[Follower] = [follower_of(each) or _MoveAdapter(each, on_loss) for each, on_loss in given]
         self._cursors = [each for each in self._followers if isinstance(each, Cursor)]
+        for cursor in self._cursors:
+            cursor.warns_of_losses = False
         with agreement(self._comm, "Handover") as facts:  # type: ignore[arg-type]
             facts["what is handed over"] = ", ".join(self._state)
             self._state.check("Handover")

@@ -32,6 +32,7 @@ class Journal:
 
     def __init__(self) -> None:
         self.job, self.rank, self.size, self.generation = "", 0, 0, 0
+        self.lost: frozenset[int] = frozenset()  # the members that any of its communicators has lost
         self.error = ""  # the exception that ends the rank
         self.groups: list[TracedGroup] = []  # replaced, never changed
         self.steps, self.step_ends = 0, deque[int](maxlen=_KEPT_STEPS)
