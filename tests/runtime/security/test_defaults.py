@@ -102,12 +102,11 @@ def test_packets_show_nothing(start, key_file):
 
 @on_hosts
 @pytest.mark.parametrize(("variables", "transport"), [({}, "tcp with TLS"), ({"PYCOLL_SECURE": "0"}, "tcp")])
-def test_the_log_says_whether_tls_is_on(variables, transport):
+def test_the_log_says_whether_tls_is_on(variables, transport, caplog):
     def body(rank):
         os.environ.update(variables, PYCOLL_LOG="info")
-        with redirect_stderr(io.StringIO()) as said:
-            by_hand().barrier()
-        assert rank or f"2 ranks on 2 nodes over {transport}, " in said.getvalue(), said.getvalue()
+        by_hand().barrier()
+        assert rank or f"2 ranks on 2 nodes over {transport}, " in caplog.text, caplog.text
 
     run_on_hosts((0, 1), body)
 
