@@ -1,4 +1,4 @@
-"""Decides which rank writes each tensor: one that is the same on all ranks is written once, by one of them."""
+"""Decides which rank writes each tensor of a snapshot. A tensor that is the same on all ranks is written only once."""
 
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
@@ -14,7 +14,7 @@ Tensors = dict[str, torch.Tensor]
 
 @dataclass
 class State:
-    """One rank's state at one step. Each tensor's name begins with that of its object: "model.0.weight"."""
+    """One rank's tensors for a snapshot of one step. A tensor's name begins with its object's: "model.0.weight"."""
 
     step: int
     common: list[str]  # the names of the tensors that are known to be the same on all ranks

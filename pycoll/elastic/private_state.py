@@ -28,9 +28,11 @@ def has_local_steps(objects: Iterable[Any]) -> bool:
 
 
 def digests_of(objects: Mapping[str, Any]) -> dict[str, bytes]:
-    """Returns a hash of each object that may be private. It differs between ranks only if the object is private.
+    """Returns, by name, a hash of the state of each object for which may_be_private() is true.
 
-    A module's buffers do not count, as under DistributedDataParallel. Nor do parameters that are averaged.
+    Ranks compare the hashes to find objects whose state is specific to a rank. The hash of a module omits its buffers,
+    which may differ as under DistributedDataParallel, and the parameters whose gradients an optimizer averages. Modules
+    get no hash if an optimizer takes local steps.
     """
     averaging = [each for each in objects.values() if isinstance(each, DataParallelOptimizer)]
     averaged = {id(parameter) for optimizer in averaging for parameter in parameters_of(optimizer)}

@@ -9,8 +9,10 @@ import torch
 
 
 class RandomState:
-    """This process's global generators as a stateful object. It includes the current CUDA device's, if CUDA is in
-    use."""
+    """Gives this process's global random number generators a state_dict() and a load_state_dict().
+
+    The current CUDA device's generator is included if CUDA is in use.
+    """
 
     def state_dict(self) -> dict[str, Any]:
         cuda = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None

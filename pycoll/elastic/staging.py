@@ -1,4 +1,4 @@
-"""Host memory that tensors are copied to while the step waits."""
+"""Host buffers into which the training state is copied, so that training goes on while the copy is written or sent."""
 
 from collections.abc import Mapping
 

@@ -15,10 +15,10 @@ TensorOf = Callable[[str, tuple[int, ...]], torch.Tensor]
 
 
 def take_apart(state: Any) -> tuple[bytes, dict[str, torch.Tensor]]:
-    """Returns the state pickled without its tensors, and the tensors by name, not copied. A name is the path to a
-    tensor, such as "state.0.exp_avg".
+    """Returns a state dict pickled without its tensors, and the tensors by name, not copied.
 
-    Raises what pickle raises for anything else in the state.
+    A name is the path to a tensor, such as "state.0.exp_avg". Propagates pickle's errors if a non-tensor part of the
+    state cannot be pickled.
     """
     stream = io.BytesIO()
     pickler = _Pickler(stream, _names(state))
@@ -32,7 +32,7 @@ def rebuild(pickled: bytes, tensor_of: TensorOf) -> Any:
 
 
 def is_plain(node: Any) -> bool:
-    """True for a tensor that is copied as memory; others are pickled."""
+    """Whether `node` is a dense, unquantized Tensor or Parameter. take_apart() extracts these, and pickles all else."""
     return type(node) in (torch.Tensor, torch.nn.Parameter) and node.layout == torch.strided and not node.is_quantized
 
 

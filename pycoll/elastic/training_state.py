@@ -30,9 +30,13 @@ class TrainingState(dict[str, Any]):
             _check(caller, name, stateful)
 
     def split(self, states: Mapping[str, Any], size: int) -> tuple[dict[str, bytes], Tensors, Tensors]:
-        """Returns the states without their tensors, then the tensors that are known to be the same on `size` ranks, and
-        then the others. Tensors have names like "model.0.weight"."""
-        addresses, state_is_replicated = self._replicated(size)
+        """Splits the objects' state dicts, `states`, and returns (trees, common, others).
+
+        trees: each state dict, pickled without its tensors.
+        common: the tensors that are known to be the same on all `size` ranks, under names like "model.0.weight".
+        others: the remaining tensors, named in the same way.
+        """
+        addresses, state_is_replicated = self._find_replicated_state(size)
         trees: dict[str, bytes] = {}
         common: Tensors = {}
         others: Tensors = {}
@@ -46,9 +50,11 @@ class TrainingState(dict[str, Any]):
                 (common if equal else others)[f"{name}.{key}"] = tensor
         return trees, common, others
 
-    def _replicated(self, size: int) -> tuple[set[int], bool]:
-        """Returns the addresses of the parameters that the optimizer keeps the same on `size` ranks, and whether the
-        optimizer's own state is the same there too."""
+    def _find_replicated_state(self, size: int) -> tuple[set[int], bool]:
+        """Returns the data_ptr() of each parameter that the optimizer keeps identical on `size` ranks, and a flag.
+
+        The flag says whether the optimizer's own state is identical on those ranks too.
+        """
         optimizer, has_model = self.optimizer, isinstance(self.model, torch.nn.Module)
         if not (has_model and isinstance(optimizer, (DistributedOptimizer, ShardedOptimizer))):
             return set(), False

@@ -10,7 +10,7 @@ from .topology import Topology
 
 
 def default_gamma(codec: Any, rank: int) -> float:
-    """Returns a gamma with which the codec is known to reach consensus.
+    """Returns a gamma (the step size towards the neighbours) with which gossip through `codec` is known to converge.
 
     Raises InvalidArgument for a codec whose safe gamma depends on the array.
     """

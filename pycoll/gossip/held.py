@@ -12,8 +12,9 @@ from ..training.state.state_dicts import Entries
 class Held:
     """Tracks the parameters that a gossip exchange must not change, as two sets of indices into `flat`.
 
-    `frozen` has the frozen parameters, and `replaced` those that the script has overwritten during an exchange.
-    overlap: whether an exchange is in flight while the script runs.
+    frozen: the parameters that were frozen in every step since the last exchange.
+    replaced: the parameters that the training script has overwritten during an exchange.
+    overlap: whether exchanges stay in flight while the script runs.
     """
 
     def __init__(self, flat: Flat, *, overlap: bool) -> None:
@@ -33,12 +34,12 @@ class Held:
             self.replaced |= self._watch.accept(set(), is_step=is_step)
 
     def record(self) -> None:
-        """Records the optimizer's own writes, so that they do not count as the script's."""
+        """Records the parameters' current values, so that the optimizer's writes are not taken for the script's."""
         if self._watch:
             self._watch.record()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's state."""
+        """Returns the sets `frozen` and `replaced`, and the state of the detector of overwritten parameters."""
         watch = self._watch.state_dict() if self._watch else None
         return {"frozen": sorted(self.frozen), "replaced": sorted(self.replaced), "watch": watch}
 

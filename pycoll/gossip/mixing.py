@@ -1,4 +1,4 @@
-"""Averaging with neighbours: one exchange a step, plain, by push-sum, or of compressed differences."""
+"""Gossip averaging of an array with neighbouring ranks: plain, by push-sum, or by sending compressed differences."""
 
 import math
 from collections.abc import Sequence
@@ -18,7 +18,7 @@ from ..training.state.state_dicts import VERSION, Entries, stored
 from .arguments import check, default_gamma
 from .topology import Topology, checked_peers
 
-_HEADER = 32  # bytes of a message before its elements: docs/internals/wire.md
+_HEADER_BYTES = 32  # bytes of a message before its elements: docs/internals/wire.md
 
 #: A parsed state dict: step, weight, arrays and the pending correction.
 Loaded = tuple[int, float, dict[str, np.ndarray], np.ndarray | None]
@@ -100,13 +100,15 @@ class Gossip:
         return self.finish(x)
 
     def start(self, x: Any) -> None:
-        """Sends x to the neighbours without waiting. x may be changed before finish(), which adds the correction that
-        mix() would have applied to the current x."""
-        values = self._values(x)
+        """Starts an exchange: sends x to the neighbours without waiting.
+
+        x may be changed before finish(), which adds the correction that mix() would have applied to x as it is now.
+        """
+        values = self._checked_flat_view(x)
         if self._sent is not None:
-            raise self._invalid(f"start() before exchange {self.step} was finished; call finish() first")
+            raise self._argument_error(f"start() before exchange {self.step} was finished; call finish() first")
         sources, peers = self._neighbours()
-        message = self._message(values)
+        message = self._build_message(values)
         self._sent = message
         with self._error_context():
             # In calls of their own, two neighbours' long arrays may travel one after the other.
@@ -120,14 +122,14 @@ class Gossip:
             for peer in peers[len(sources) :]:
                 self._sending.append(self._comm.send(message, peer, wait=False))
         self._messages += len(self._sending)
-        self._wire_bytes += len(self._sending) * (message.nbytes + _HEADER)
+        self._wire_bytes += len(self._sending) * (message.nbytes + _HEADER_BYTES)
 
     def finish(self, x: Any) -> Any:
         """Waits for the neighbours' arrays and adds the resulting correction to x; returns x."""
-        values = self._values(x)
+        values = self._checked_flat_view(x)
         self._receive()
         if self._correction is None:
-            raise self._invalid("finish() without a start(); call start() first")
+            raise self._argument_error("finish() without a start(); call start() first")
         with versioned(x):
             values += self._correction
         self._correction = None
@@ -135,19 +137,19 @@ class Gossip:
 
     def consensus_distance(self, x: Any) -> float:
         """Returns the root mean square, over ranks, of x's distance from their mean. Collective: an allreduce."""
-        values = self._values(x).astype(np.float64)
+        values = self._checked_flat_view(x).astype(np.float64)
         mean = self._comm.allreduce(values.copy(), op="avg")
         square = self._comm.allreduce(np.array([np.square(values - mean).sum()]), op="avg")
         return math.sqrt(float(square[0]))
 
     @property
     def spectral_gap(self) -> float:
-        """The rate at which plain exchanges converge to consensus. See Topology.spectral_gap."""
+        """The rate at which exchanges without a codec converge to consensus. See Topology.spectral_gap."""
         return self.topology.spectral_gap(self._comm.size)
 
     def average(self, x: Any) -> Any:
         """Sets x on all ranks to the exact value that exchanges would converge to; returns x. Collective."""
-        values = self._values(x)
+        values = self._checked_flat_view(x)
         if self._sent is not None:
             self.finish(x)
         with versioned(x):
@@ -225,11 +227,11 @@ class Gossip:
     def _error_context(self) -> AbstractContextManager[None]:
         return error_context(f"Gossip: rank {self._comm.rank} in exchange {self.step}")
 
-    def _invalid(self, what: str) -> InvalidArgument:
+    def _argument_error(self, what: str) -> InvalidArgument:
         return InvalidArgument(f"Gossip: rank {self._comm.rank} got {what}")
 
     def _neighbours(self) -> tuple[list[tuple[int, float]], Sequence[int]]:
-        """Returns this step's sources, each with its mixing weight, and the peers to which this rank sends."""
+        """Returns this step's senders to this rank, as (rank, mixing weight) pairs, and the ranks that it sends to."""
         rank, size = self._comm.rank, self._comm.size
         period = self.topology.period(size)
         step = self.step if period is None else self.step % period
@@ -241,7 +243,7 @@ class Gossip:
             self._plans[step] = sources, peers[rank]
         return self._plans[step]
 
-    def _message(self, values: np.ndarray) -> np.ndarray:
+    def _build_message(self, values: np.ndarray) -> np.ndarray:
         """Returns what neighbours get: the array, followed by any push-sum weight, or an encoded difference."""
         if self.codec is not None:
             if not self._state:
@@ -300,18 +302,18 @@ class Gossip:
             sums += weight * difference.astype(np.float64)
         return ((sums - known) * self.gamma).astype(np.float32)
 
-    def _values(self, x: Any) -> np.ndarray:
+    def _checked_flat_view(self, x: Any) -> np.ndarray:
         """Returns x as a flat NumPy view. In the first call, the ranks compare its size and dtype."""
         if self._agreed is None:
             with agreement(self._comm, "Gossip") as facts:
-                facts["the array"] = kind = _describe(self._flat(x))
+                facts["the array"] = kind = _describe(self._flat_view(x))
             self._agreed = kind
-        values = self._flat(x)
+        values = self._flat_view(x)
         if _describe(values) != self._agreed:
-            raise self._invalid(f"{_describe(values)}, but earlier exchanges had {self._agreed}")
+            raise self._argument_error(f"{_describe(values)}, but earlier exchanges had {self._agreed}")
         return values
 
-    def _flat(self, x: Any) -> np.ndarray:
+    def _flat_view(self, x: Any) -> np.ndarray:
         values = x
         if hasattr(x, "detach"):  # a torch tensor
             try:
@@ -320,12 +322,12 @@ class Gossip:
                 values = None
         if not isinstance(values, np.ndarray) or not values.flags.c_contiguous or not values.flags.writeable:
             got = f"{x.dtype}{list(x.shape)}" if hasattr(x, "shape") else type(x).__name__
-            raise self._invalid(
+            raise self._argument_error(
                 f"{got}, wanted a contiguous NumPy array, or a torch tensor on the CPU, that can be written to"
             )
         wanted = ("float32",) if self.codec is not None else ("float32", "float64")
         if values.dtype.name not in wanted:
-            raise self._invalid(f"{_describe(values)}, wanted {' or '.join(wanted)}")
+            raise self._argument_error(f"{_describe(values)}, wanted {' or '.join(wanted)}")
         return values.reshape(-1)
 
 

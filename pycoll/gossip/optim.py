@@ -113,7 +113,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
             self._with_recovery(self._mix, self._steps, confirmed=self._follower.in_lockstep)
         self._held.record()
 
-    def _read(self) -> torch.Tensor:
+    def _read_corrected_parameters(self) -> torch.Tensor:
         """Returns the flat parameters, after adding the correction of any exchange in flight."""
         x = self._flat.read()
         if self.gossip.under_way:
@@ -122,7 +122,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         return x
 
     def _mix(self) -> None:
-        x = self._read()
+        x = self._read_corrected_parameters()
         if self._overlap:
             self.gossip.start(x)
         else:
@@ -136,7 +136,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
         """Gives all ranks the mean of their parameters, and rank 0's buffers. Collective; an allreduce."""
 
         def average() -> None:
-            self._flat.write(self.gossip.average(self._read()))
+            self._flat.write(self.gossip.average(self._read_corrected_parameters()))
             self._options.post(self.own_options)
             self._options.wait()
 
@@ -148,9 +148,10 @@ class GossipOptimizer(ModelAveragingOptimizer):
     def _with_recovery(self, work: Callable[[], Any], step: int, confirmed: bool = True) -> Any:
         """Runs `work`, and with on_failure="continue" repeats it until no rank is lost during it.
 
-        step: the training step of `work`, which is skipped if the other ranks have done that step without this rank.
+        step: the training step that `work` belongs to. `work` is skipped if, after a loss, the survivors resume their
+            exchanges at a later step.
         confirmed: whether the ranks confirm success to each other, so that none returns while another still needs it
-        for recovery.
+            for recovery.
         """
         if not self.goes_on:
             return work()
@@ -162,10 +163,10 @@ class GossipOptimizer(ModelAveragingOptimizer):
         )
 
     def _regroup(self, comm: Communicator, step: int) -> None:
-        """Rebuilds the topology over the survivors, which resume exchanges at the latest step that one has reached."""
+        """Rebuilds the topology over the surviving ranks. Exchanges resume at the highest `step` of any survivor."""
         self._comm = comm
         self._resume_step = int(comm.allreduce(np.array([step]), "max")[0])
-        self._rebuild()
+        self._rebuild_gossip()
         confirm(comm)
 
     def move(self, comm: Communicator) -> None:
@@ -176,12 +177,12 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._comm = lineage_of(self._comm).move(comm)
         self._recovery, self._resume_step = Recovery(self._comm, self._on_members), 0
         self._model.restart()
-        self._rebuild()
+        self._rebuild_gossip()
 
     def _barrier(self) -> None:
         self._with_recovery(lambda: self._comm.barrier(), self._steps + 1)
 
-    def _rebuild(self) -> None:
+    def _rebuild_gossip(self) -> None:
         self._options.move(self._comm)
         self.gossip = Gossip(
             _topology_for_size(self.gossip.topology, self._comm.size), comm=self._comm, **self._gossip_options
@@ -208,7 +209,7 @@ class GossipOptimizer(ModelAveragingOptimizer):
 
     @property
     def spectral_gap(self) -> float:
-        """The rate at which plain exchanges converge to consensus. See Topology.spectral_gap."""
+        """The rate at which exchanges without a codec converge to consensus. See Topology.spectral_gap."""
         return self.gossip.spectral_gap
 
     def state_dict(self) -> dict[str, Any]:
@@ -240,12 +241,15 @@ class GossipOptimizer(ModelAveragingOptimizer):
         self._steps, self._resume_step = steps, 0
 
     def _from_snapshot(self, state: dict[str, Any], readers: object) -> dict[str, Any]:
-        """Checks a state from a Snapshot, and rejects that of other ranks before the Snapshot has loaded anything."""
+        """Validates and returns an optimizer state that a Snapshot has read, before the Snapshot loads anything.
+
+        Raises InvalidArgument if the state is damaged, or was saved by another rank or number of ranks.
+        """
         self.gossip._parse_state(self._pycoll_entry(state, "gossip")["gossip"])
         return state
 
     def stats(self) -> dict[str, Any]:
-        """Returns the exchanges, the messages sent by this rank, and their wire_bytes: see Gossip.stats."""
+        """Returns ``comm.stats``, plus this rank's counts of exchanges, sent messages and bytes: see Gossip.stats."""
         return dict(self.gossip.stats())
 
     def close(self) -> None:

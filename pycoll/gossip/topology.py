@@ -23,8 +23,11 @@ from ..errors import InvalidArgument
 class Topology:
     """Base class of all topologies. A custom topology overrides `peers` and declares its properties.
 
-    balanced: all ranks have the same in-degree and out-degree. static: the peers are the same at every step. Ranks
-    compare the topology's fields, which must be equal; the first exchange of a step validates its peers.
+    balanced: whether all ranks have the same in-degree and out-degree.
+    static: whether the peers are the same at every step.
+
+    The topology's fields must be equal on all ranks, which Gossip checks. The result of `peers` for a step is validated
+    when it is first used.
     """
 
     balanced: ClassVar[bool] = True
@@ -71,7 +74,11 @@ class Topology:
         return float(1 - (largest if largest > size * 1e-12 else 0.0) ** (1 / period))
 
     def mean_square(self, size: int, steps: int = 1000) -> float:
-        """The largest eigenvalue of the mean of W^T W over zero-sum vectors, a subspace that W preserves."""
+        """Returns the factor by which one step shrinks the mean squared distance from consensus, in the worst case.
+
+        It is the largest eigenvalue of the mean of W^T W over `steps` steps, where W is a step's mixing matrix. Only
+        zero-sum vectors are considered, a subspace that W preserves.
+        """
         centred = np.eye(size) - 1 / size
         matrices = (self.matrix(size, step) @ centred for step in range(steps))
         return float(np.linalg.eigvalsh(sum(matrix.T @ matrix for matrix in matrices) / steps)[-1])
@@ -175,7 +182,10 @@ class RandomPeer(Topology):
 
 
 def checked_peers(topology: Topology, size: int, step: int) -> list[list[int]]:
-    """Returns each rank's peers at a step. Raises InvalidArgument for invalid peers, or a false claim of balance."""
+    """Returns, for each rank, the ranks that it sends to at `step`.
+
+    Raises InvalidArgument for invalid peers, or if the topology declares `balanced` but is not.
+    """
     peers = []
     for rank in range(size):
         given = list(topology.peers(rank, size, step))

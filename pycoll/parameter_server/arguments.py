@@ -14,13 +14,16 @@ from ..optim.parameters import check_named, describe
 from ..optim.parameters.coupling import options_of, rebuild
 from ..training.state.state_dicts import Entries
 
-_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
-_GRADIENT_DTYPES = (*_DTYPES, torch.float64)
+_SERVED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+_GRADIENT_DTYPES = (*_SERVED_DTYPES, torch.float64)
 _INDEX_DTYPES = (torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
 
 
 def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]) -> tuple[list[Named], list[Named]]:
-    """Returns the optimizer's parameters with their names, and the other named parameters. Raises InvalidArgument."""
+    """Splits `named_parameters` into those that the optimizer updates and the rest, and returns both lists.
+
+    Raises InvalidArgument if a parameter of the optimizer has no name, no storage, or an unsupported dtype or device.
+    """
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
     optimized_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
@@ -45,7 +48,10 @@ def named_of(optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named]
 
 
 def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor]:
-    """Returns the given buffers as a list of tensors, without any names. Raises InvalidArgument."""
+    """Returns `buffers`, which are tensors or (name, tensor) pairs, as a list of tensors; [] for None.
+
+    Raises InvalidArgument if one is not a tensor.
+    """
     if buffers is None:
         return []
     given = list(buffers) if isinstance(buffers, Iterable) else [buffers]
@@ -57,13 +63,14 @@ def buffers_of(buffers: Iterable[Any] | None) -> list[torch.Tensor]:
 
 def is_served(parameter: torch.Tensor) -> bool:
     """Returns whether servers can hold a parameter's dtype. A frozen parameter of another dtype is only broadcast."""
-    return parameter.dtype in _DTYPES
+    return parameter.dtype in _SERVED_DTYPES
 
 
 def check_rebuilds(optimizer: torch.optim.Optimizer) -> None:
-    """Raises InvalidArgument if servers cannot rebuild the optimizer over their pieces, or cannot step it alone.
+    """Raises InvalidArgument if a server cannot build and run its own copy of the optimizer over slices of parameters.
 
-    As a test, it is rebuilt here over one row of each parameter.
+    As a test, a copy is built here over one row of each parameter. Optimizers whose step() needs arguments, or that
+    have eval() and train() modes, are refused too.
     """
     groups = []
     for group in optimizer.param_groups:
@@ -115,17 +122,19 @@ def check_gradient(name: str, gradient: Any, shape: torch.Size, rank: int) -> No
 
 
 def limits_of(rows: Mapping[str, Any], counts: Mapping[str, int], rank: int) -> dict[str, np.ndarray]:
-    """Returns the row numbers to pull by parameter name, sorted and unique. Raises InvalidArgument.
+    """Validates the `rows` argument of a pull, and returns the sorted, unique row numbers by parameter name.
 
     counts: the number of rows of each pulled parameter.
+
+    Raises InvalidArgument for a name that is not in `counts`, or for invalid row numbers.
     """
     for name in rows:
         if name not in counts:
             raise InvalidArgument(f"pull: rank {rank} got rows of '{name}', which is not among the names to pull")
-    return {name: _rows_of(name, given, counts[name], rank) for name, given in rows.items()}
+    return {name: _checked_row_numbers(name, given, counts[name], rank) for name, given in rows.items()}
 
 
-def _rows_of(name: str, given: Any, count: int, rank: int) -> np.ndarray:
+def _checked_row_numbers(name: str, given: Any, count: int, rank: int) -> np.ndarray:
     got = type(given).__name__
     try:
         rows = torch.as_tensor(given)
@@ -165,7 +174,7 @@ def check_saved(saved: Mapping[str, Any], rank: int) -> None:
 
 
 def check_arrays(saved: Mapping[str, Any], parameters: Mapping[str, torch.Tensor], rank: int) -> None:
-    """Raises InvalidArgument for saved residuals or exact values that fit no parameter."""
+    """Raises InvalidArgument if a tensor in saved["residuals"] or saved["exact"] does not fit a parameter."""
     for what in ("residuals", "exact"):
         for name, array in saved[what].items():
             if name not in parameters or array.numel() != parameters[name].numel():

@@ -11,39 +11,44 @@ from ..optim.shared_model import SharedModel
 class Buffers(SharedModel):
     """The buffers of the model's modules, and the extra tensors in `given` that are treated as buffers.
 
-    Their keys are the same on all ranks.
+    Each buffer is identified by a string key, which is the same on all ranks.
     """
 
     def __init__(self, given: Sequence[torch.Tensor]) -> None:
         super().__init__("ParameterServer", shares_statistics=True)
         self._extra_buffers = {str(i): tensor for i, tensor in enumerate(given)}
         self._versions_at_start: dict[str, int] = {}
-        self._seen: dict[str, object] = {}
-        self._changed: set[str] = set()
+        self._last_contents: dict[str, object] = {}
+        self._last_changed_keys: set[str] = set()
 
     def start(self, comm: Communicator, served: Sequence[torch.Tensor], named: Sequence[torch.Tensor]) -> None:
         """Gives all ranks rank 0's buffers and frozen layers. Collective."""
         self.broadcast(comm, served, named)
-        self._versions_at_start, self._seen = self._versions(), dict(self._at_start)
+        self._versions_at_start, self._last_contents = self._frozen_versions(), dict(self._at_start)
 
     def keeps_changing(self) -> str | None:
-        """Returns the name of a buffer that training reads, and that changed before both this call and the last one.
+        """Returns the name of a buffer that training reads and keeps changing, or None. Call it periodically.
 
-        A single change may be the loading of a checkpoint.
+        The buffer must have changed in each of the last two intervals between calls, since a single change may be the
+        loading of a checkpoint.
         """
         entries = {key: entry for key, entry in self._with_late_buffers().items() if entry.is_shared}
-        seen, self._seen = self._seen, {key: self._contents(entry) for key, entry in entries.items()}
-        before, self._changed = self._changed, {key for key in entries if self._seen[key] != seen.get(key)}
+        seen, self._last_contents = self._last_contents, {key: self._contents(entry) for key, entry in entries.items()}
+        before, self._last_changed_keys = (
+            self._last_changed_keys,
+            {key for key in entries if self._last_contents[key] != seen.get(key)},
+        )
         return min(
-            (entries[key].name for key in before & self._changed if not entries[key].is_only_written), default=None
+            (entries[key].name for key in before & self._last_changed_keys if not entries[key].is_only_written),
+            default=None,
         )
 
     def loaded(self) -> dict[str, torch.Tensor]:
         """Returns the frozen parameters that no server holds, and that the script has written to since the start."""
-        keys = (key for key, version in self._versions().items() if version != self._versions_at_start.get(key))
+        keys = (key for key, version in self._frozen_versions().items() if version != self._versions_at_start.get(key))
         return {key: memory for key in keys if (memory := self._memory(self._entries[key])) is not None}
 
-    def _versions(self) -> dict[str, int]:
+    def _frozen_versions(self) -> dict[str, int]:
         frozen = {key: each.tensor for key, each in self._entries.items() if not (each.is_buffer or each.trainable)}
         return {key: each._version for key, each in frozen.items() if each is not None and not each.is_inference()}
 

@@ -24,26 +24,28 @@ class Cache:
         self._piece_versions: dict[int, int] = {}  # the version of each piece that was pulled whole
         self._pieces, self._parameters = pieces, parameters
         encoded = [piece for piece in pieces if codec is not None and piece.compressed]
-        self._held = {p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded}
+        self._decoded_copies = {
+            p.index: flat(p.of(parameters[p.parameter])).copy().reshape(p.end - p.begin, -1) for p in encoded
+        }
 
     def is_held(self, piece: Piece) -> bool:
-        """Returns whether pulls of the piece are encoded, as differences from a copy that this cache holds."""
-        return piece.index in self._held
+        """Returns whether pulls of `piece` arrive compressed, as differences from a copy that this cache keeps."""
+        return piece.index in self._decoded_copies
 
     def is_exact(self, piece: Piece, version: int) -> bool:
-        """Returns whether the worker's copy of the piece is known to equal the server's at that version exactly."""
+        """Returns whether the worker's copy of `piece` is known to equal the server's exactly at `version`."""
         return version == (0 if self.is_held(piece) else self._piece_versions.get(piece.index, 0))
 
     def take(self, reply: Reply) -> None:
-        """Decodes a reply in place, so that each entry's `wire` holds float32 values."""
+        """Decodes a server's reply in place, so that the `wire` of each Entry holds float32 parameter values."""
         for i, entry in enumerate(reply.entries):
             if entry.encoded:
-                held = self._held[entry.piece]
+                held = self._decoded_copies[entry.piece]
                 add_difference(held, entry.rows, entry.wire)
                 numbers = held.copy() if entry.rows is None else held[entry.rows]
                 reply.entries[i] = type(entry)(entry.piece, entry.rows, numbers)
-            elif entry.piece in self._held and entry.rows is None:
-                self._held[entry.piece][:] = entry.wire
+            elif entry.piece in self._decoded_copies and entry.rows is None:
+                self._decoded_copies[entry.piece][:] = entry.wire
 
     def show(self, replies: dict[int, Reply]) -> None:
         """Writes replies that take() has decoded into the parameters."""

@@ -29,8 +29,8 @@ class Client:
 
     def __init__(self, holders: Holders, local: Server | None, meeting: Meeting | None) -> None:
         self.rank, self.servers = holders.own, holders.servers
-        self._holders, self._local = holders, local
-        self._number = 0  # of the last request
+        self._holders, self._local_server = holders, local
+        self._last_request_number = 0  # of the last request
         self.connect()
         self._meeting = meeting
         if self._meeting:
@@ -41,11 +41,11 @@ class Client:
         self._thread = start_thread(f"ParameterServer: worker of rank {self.rank}", self._run_thread)
 
     def connect(self) -> None:
-        """Switches to the current communicator."""
+        """Switches to the current communicator. Called at the start, and again after ranks are lost."""
         self._requests = Requester(self._holders.comm)
 
     def submit[T](self, job: Callable[[], T]) -> Future[T]:
-        """Queues a job after the others. If it or an earlier job fails, its future raises the first such error."""
+        """Queues a job for the background thread. If it or an earlier job fails, its future raises the first error."""
         refuse_fork("ParameterServer")
         future: Future[T] = Future()
         self._jobs.put((job, future))
@@ -59,11 +59,12 @@ class Client:
     def ask(self, requests: dict[int, Request]) -> dict[int, Reply]:
         """Sends a request to each shard, and returns the replies by shard.
 
-        Only a job may call it. If ranks are lost, it regroups and sends the requests again.
+        Call it only from a submitted job. With on_failure="continue", if ranks are lost, it waits for the survivors'
+        new communicator and sends the requests again.
         """
-        self._number += 1
+        self._last_request_number += 1
         for shard, request in requests.items():
-            request.shard, request.number = shard, self._number if self._meeting else 0
+            request.shard, request.number = shard, self._last_request_number if self._meeting else 0
         while True:
             try:
                 return self._ask(requests)
@@ -81,8 +82,8 @@ class Client:
             self._holders.send(self._requests, requests[shard], server)
         replies: dict[int, Reply] = {}
         for shard in local:
-            assert self._local
-            replies[shard] = self._local.ask_local(requests[shard].copy(), timeout)
+            assert self._local_server
+            replies[shard] = self._local_server.ask_local(requests[shard].copy(), timeout)
         while missing:
             message = self._requests.next(max(end - time.monotonic(), 0))
             if message is None:
@@ -104,7 +105,10 @@ class Client:
         self._thread.join()
 
     def _next_job(self) -> Any:
-        """Waits for the next job, or None after close(). Regroups with the other ranks if some are lost meanwhile."""
+        """Waits for the next (job, future) pair and returns it; None after close().
+
+        If ranks are lost while it waits, this thread takes part in the recovery.
+        """
         while self._meeting and self._error is None:
             with suppress(queue.Empty):
                 return self._jobs.get(timeout=_POLL_INTERVAL)

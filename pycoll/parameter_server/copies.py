@@ -25,7 +25,10 @@ class Copies:
         return bool(self._unacknowledged)
 
     def forwarded(self, worker: int, request: Request, answer: Callable[[Reply], None]) -> Callable[[Reply], None]:
-        """Records a forwarded request, and returns a wrapper of `answer` that holds replies until the backup has it."""
+        """Records that a worker's request is being forwarded to the backup server, and returns a wrapper of `answer`.
+
+        The wrapper holds replies back until the backup has acknowledged the request.
+        """
         key = Stored(request.shard, worker, request.number)
         self._unacknowledged[key] = forwarded_request = _Unacknowledged(Forwarded(worker, request.copy()), answer)
 
@@ -44,7 +47,7 @@ class Copies:
             pending.answer(reply)
 
     def of(self, shard: int) -> list[Forwarded]:
-        """Returns the requests that a shard's backup may not have received."""
+        """Returns the forwarded requests for `shard` that its backup server has not acknowledged, and so may lack."""
         return [pending.message for key, pending in self._unacknowledged.items() if key.shard == shard]
 
     def forget(self) -> None:

@@ -42,9 +42,12 @@ class Dispatcher:
     """Applies the workers' requests to one shard as the staleness bound admits them, and answers them.
 
     Each worker has one request at a time. If requests are numbered, one that arrives twice is applied once.
-    rank: the shard's original server, which identifies the shard. readers: the ranks that pull the final model.
-    staleness: a histogram of how many pushes a pulling worker was ahead of the slowest. lag: a histogram of how many
-    updates of the shard were missing from the parameters behind a gradient.
+
+    rank: the rank of the shard's original server, which identifies the shard.
+    readers: the ranks that pull the final model.
+    staleness: a histogram of how many pushes a pulling worker was ahead of the slowest.
+    lag: a histogram of how many updates the shard received between a worker's pull and its push of the resulting
+        gradient.
     """
 
     def __init__(self, rank: int, bound: StalenessBound, store: Store, readers: Iterable[int] = ()) -> None:
@@ -58,7 +61,7 @@ class Dispatcher:
         self._rates: list[float] | None = None  # in force, once a worker has changed them
         self._pushed_at: dict[int, int] = {}  # the shard's version when each worker's last push arrived
         self._buffers: tuple[tuple[int, int], dict[str, Any] | None] = (-2, 0), None  # with their precedence
-        # For each worker with numbered requests, these hold the last one that was pushed, and the last one answered.
+        # By worker, if requests are numbered: the number of its last push, and its last answered number with the reply.
         self._pushed: dict[int, int] = {}
         self._answered: dict[int, tuple[int, Reply]] = {}
 
@@ -109,7 +112,10 @@ class Dispatcher:
                 )
 
     def keep_only(self, ranks: Collection[int]) -> None:
-        """Drops all ranks but these survivors, and clears the queue, since they send their requests again."""
+        """Forgets the workers and readers that are not among the surviving `ranks`.
+
+        It also clears the queue, since the survivors send their requests again.
+        """
         self._waiting.clear()
         for worker in set(self._bound.clocks) - set(ranks):
             self._bound.drop(worker)
@@ -123,7 +129,10 @@ class Dispatcher:
         return len(self._waiting)
 
     def _advance_one(self) -> bool:
-        """Advances one queued request, and returns False if none can advance."""
+        """Processes one queued request as far as the staleness bound allows. Returns False if none can proceed.
+
+        Requests to load a checkpoint are processed together, once all workers have sent one.
+        """
         loading = self._load_requests()
         if loading and loading.keys() == self.present():
             self._load(loading)
@@ -135,7 +144,7 @@ class Dispatcher:
         return False
 
     def present(self) -> set[int]:
-        """Returns the workers that have not left."""
+        """Returns the ranks of the workers that have neither closed nor been lost."""
         return set(self._bound.clocks) - self._bound.left
 
     def _load_requests(self) -> dict[int, _Waiting]:
@@ -187,7 +196,7 @@ class Dispatcher:
         self._answer(waiting, reply)
 
     def _apply_first_workers_options(self) -> None:
-        """Applies the options of the lowest-ranked worker that has not left, if it has changed them."""
+        """Applies any new parameter group options, such as learning rates, from the lowest-ranked remaining worker."""
         if (options := self._options.pop(min(self._bound.clocks, default=-1), None)) is not None:
             self.store.set_options(options)
             self._rates = rates_of(options)

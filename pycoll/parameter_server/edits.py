@@ -9,7 +9,10 @@ from ..optim.checks.samples import sample_of
 
 
 class EditWatch:
-    """Detects writes to parameters, by comparing them with a sample from the last pull. Indices identify them."""
+    """Detects the training script's writes to parameters, by comparing sampled elements with those of the last pull.
+
+    Methods identify a parameter by its index in `parameters`.
+    """
 
     def __init__(self, parameters: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
@@ -32,7 +35,10 @@ class EditWatch:
 
     @contextmanager
     def preserving(self) -> Iterator[None]:
-        """Protects changed parameters from a pull inside the block. They still count as changed afterwards."""
+        """Keeps a pull inside the block from overwriting the parameters that the training script has changed.
+
+        Their values are restored after the block, and they still count as changed afterwards.
+        """
         kept = [(i, self._parameters[i].detach().clone(), self._samples[i]) for i in self.changed()]
         yield
         for i, values, sample in kept:
@@ -40,7 +46,7 @@ class EditWatch:
             self._samples[i] = sample
 
     def differs(self, index: int) -> bool:
-        """Returns whether a parameter is among changed()."""
+        """Whether sampled elements of parameter `index` have changed since the last pull. A cast does not count."""
         now, before = sample_of(self._parameters[index]), self._samples[index]
         return not now.equal(before) and not now.nan_to_num().equal(before.to(now.dtype).nan_to_num())
 

@@ -12,7 +12,7 @@ class Ending:
         raise NotImplementedError
 
     def _fail(self, error: BaseException) -> None:
-        """Ends at once, and makes the other ranks raise this error."""
+        """Shuts this object down at once, and makes the other ranks raise `error`."""
         raise NotImplementedError
 
     def __enter__(self) -> Self:

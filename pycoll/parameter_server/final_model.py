@@ -19,22 +19,25 @@ from .protocol import Reply, Request
 _BATCH_ELEMENTS = 1 << 22  # Pulling this many at a time spares each rank a second copy of a table.
 _POLL_SECONDS = 0.002, 0.25  # These are the first and the longest pause.
 _LEAST_WAIT_SECONDS = 5.0
-_WAIT_PER_TRAINED = 4  # That is enough for a straggler that takes five times as long.
+_WAIT_PER_TRAINED_SECOND = 4  # That is enough for a straggler that takes five times as long.
 _QUIET_SECONDS = 1.0  # Workers of equal speed close within this time, which is not worth a warning.
 
 
 def wait_limit(wait: bool | None, trained_seconds: float) -> float:
-    """Returns how many seconds close(wait) waits for other workers, which may train until this rank stops them."""
+    """Returns the most seconds that close(wait) waits for the other workers to close.
+
+    The default wait is finite, since those workers may keep training until this rank tells them to stop.
+    """
     if wait is None:
-        return max(_LEAST_WAIT_SECONDS, _WAIT_PER_TRAINED * trained_seconds)
+        return max(_LEAST_WAIT_SECONDS, _WAIT_PER_TRAINED_SECOND * trained_seconds)
     return math.inf if wait else 0.0
 
 
 class FinalModel:
     """Pulls the final parameters into a rank's model.
 
-    Rank 0 gets all of them. Other ranks get only the parameters that they have pulled with all rows before, and so no
-    embedding table that they pull by rows.
+    Rank 0 gets all parameters. Another rank gets only those that it has pulled in full before, so it does not get an
+    embedding table of which it pulls only selected rows.
     """
 
     def __init__(
@@ -51,17 +54,21 @@ class FinalModel:
         self._is_worker = is_worker
 
     def pull(self, call: str, timeout: float, limit: float) -> Timeout | None:
-        """Waits up to `limit` seconds for the workers, pulls, and tells the servers that this rank is done.
+        """Waits for all workers to close, pulls the final parameters, and tells the servers that this rank is done.
 
-        Returns the error to raise if they have not closed by then, unless `limit` is 0.
+        Returns a Timeout for the caller to raise if it stopped waiting for the workers, else None.
+
+        call: the name of the API call, for messages.
+        timeout: the communicator's timeout. The wait ends if no update arrives for half of it.
+        limit: the most seconds to wait. With 0 it does not wait, and returns no Timeout.
         """
         with error_context(f"{call}: rank {self._client.rank}"):
-            ends, overdue = self._await_end(call, timeout, limit)
+            ends, overdue = self._wait_for_workers_to_close(call, timeout, limit)
             first = ends[self._client.servers[0]]
             # A worker sends its buffers only when it closes, and later parameters would not go with any others.
             has_buffers = any(each.is_floating_point() for each in self._buffers.tensors().values())
             keeps_own = has_buffers and first.buffers is None and bool(first.working)
-            edited = self._edited()
+            edited = self._edited_parameters()
             for batch in () if keeps_own else _batches(self._stale_pieces(call, ends, edited), self._named):
                 requests = {piece.server: Request(final=[]) for piece in batch}
                 for piece in batch:
@@ -78,7 +85,9 @@ class FinalModel:
             self._buffers.assign(first.buffers)
         return overdue
 
-    def _await_end(self, call: str, timeout: float, limit: float) -> tuple[dict[int, Reply], Timeout | None]:
+    def _wait_for_workers_to_close(
+        self, call: str, timeout: float, limit: float
+    ) -> tuple[dict[int, Reply], Timeout | None]:
         """Polls the servers until all workers have closed.
 
         Returns the last replies, and a Timeout if it stopped waiting. If no update arrives, it stops after half of
@@ -111,7 +120,7 @@ class FinalModel:
     def _allocated_parameters(self) -> list[int]:
         return [i for i, (_, parameter) in enumerate(self._named) if _is_allocated(parameter, self._cache.shapes[i])]
 
-    def _edited(self) -> list[int]:
+    def _edited_parameters(self) -> list[int]:
         """Returns the parameters that the script has changed since its last pull.
 
         On a rank that only serves, changes precede the training and do not count.

@@ -1,4 +1,4 @@
-"""The primary and the backup of each shard."""
+"""Records which ranks are the primary and the backup server of each shard of the parameters."""
 
 import threading
 from collections.abc import Sequence
@@ -12,9 +12,9 @@ from ..runtime.messages.requests import Requester
 
 
 class Holders:
-    """Maps each shard to its primary and backup. A shard is numbered by the rank of its first server.
+    """Maps each shard to its primary and backup server. A shard is identified by the rank of its original primary.
 
-    Ranks keep their original numbers here, also when others are lost.
+    All ranks are given as their numbers in the original communicator, even after some are lost.
 
     copies: whether shards have backups.
     """
@@ -35,7 +35,7 @@ class Holders:
         self.ranks = [self._original_members.index(member) for member in comm.members]  # the survivors
 
     def place(self, rank: int) -> int:
-        """Translates an original rank into one of the current communicator."""
+        """Converts a rank's number in the original communicator to its number in the current one."""
         return self.ranks.index(rank)
 
     def send(self, requests: Requester, message: Any, to: int) -> None:
@@ -45,7 +45,7 @@ class Holders:
             requests.send(content, self.place(to))
 
     def primary_shards(self, rank: int) -> list[int]:
-        """Returns the shards whose primary is this rank."""
+        """Returns the shards whose primary server is `rank`."""
         return [shard for shard, servers_of_shard in self.replicas.items() if servers_of_shard[0] == rank]
 
     def copy_of(self, shard: int) -> int | None:

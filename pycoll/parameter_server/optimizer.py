@@ -192,9 +192,10 @@ class PSOptimizer(Ending, OptimizerWrapper):
                 self._await_pull()
 
     def _upload_edits(self) -> None:
-        """Sends the servers the parameters that the script has changed, or raises InvalidArgument.
+        """Attaches the parameters that the training script has overwritten to the next push, so the servers adopt them.
 
-        Servers can tell what was changed only if they have made no update since this worker's pull.
+        Servers can tell which elements were changed only if they have made no update since this worker's pull. So a
+        change raises InvalidArgument unless the mode is "sync" and no pull is pending.
         """
         if self.server.mode.averages and self._pending is None:
             if written := self._watch.written():
@@ -260,9 +261,11 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self.server.restore(self.optimizer, state, saved)
 
     def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-        """Returns one worker's state from a snapshot, with the residuals of others that this worker takes over.
+        """Returns the state that this worker loads from a snapshot, with other workers' residuals that it takes over.
 
-        readers: one for each rank of the snapshot. It reads that rank's state, as pruned by the given function.
+        state: the state that one worker saved.
+        readers: a function for each rank that saved. reader(prune) returns the part of that rank's state that `prune`
+            selects.
         """
         own, workers = self._validated_state(state)["pycoll"], self.server._surviving_workers()
         if (own.get("workers"), own["rank"]) == (workers, self._rank):
@@ -276,7 +279,10 @@ class PSOptimizer(Ending, OptimizerWrapper):
         return full_state(state, [{"pycoll": {**read(prune), "exact": own["exact"]}} for read in readers])
 
     def _validated_state(self, state: Any) -> dict[str, Any]:
-        """Validates one rank's state, and returns it with this model's parameter names. Raises InvalidArgument."""
+        """Returns one rank's saved state with this model's parameter names.
+
+        Raises InvalidArgument if the state is malformed or does not fit the parameters.
+        """
         saved = Entries("PSOptimizer", state, self._rank)
         if "pycoll" in state:
             own = saved.part("pycoll").versioned()

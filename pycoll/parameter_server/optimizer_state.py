@@ -10,7 +10,10 @@ from .partition import Piece
 
 
 def cut_state(state: State, piece: Piece, parameter: torch.Tensor) -> State:
-    """Returns a copy of a piece's part of the state, in float32 at least. Raises what check_cut raises."""
+    """Returns a copy of the part of a parameter's optimizer state that belongs to the rows of `piece`.
+
+    16-bit tensors are cast to float32. Raises InvalidArgument if the state cannot be split at those rows.
+    """
     rows = Rows(parameter)
     own = assemble([(0, rows.length, state)], rows, piece.begin, piece.end)
     return {key: _at_least_float32(value) for key, value in own.items()}
@@ -23,7 +26,10 @@ def check_cut(state: State, piece: Piece, parameter: torch.Tensor) -> None:
 
 
 def join_state(parameter: torch.Tensor, parts: Sequence[tuple[Piece, State]]) -> State:
-    """Joins the states of a parameter's pieces into the parameter's state. Raises what check_cut raises."""
+    """Joins the optimizer states of a parameter's pieces (row ranges) into the state of the whole parameter.
+
+    Raises InvalidArgument if the state has a value that cannot be joined by rows.
+    """
     rows = Rows(parameter)
     return assemble([(piece.begin, piece.end, state) for piece, state in parts], rows, 0, rows.length)
 

@@ -173,8 +173,8 @@ class ParameterServer(Ending):
         journal().systems.add(self)
         atexit.register(self._close_at_exit)
         # The errors of another thread, such as a rank of loopback.run(), do not decide the exit code.
-        self._is_in_main = threading.current_thread() is threading.main_thread()
-        if self._is_in_main:
+        self._created_in_main_thread = threading.current_thread() is threading.main_thread()
+        if self._created_in_main_thread:
             call_at_childs_end(partial(_close_if_alive, weakref.ref(self)), priority=2)  # before communicators close
         warn_if_sparse("ParameterServer", self._rank, self._settings.codec, [p for _, p in self._named])
 
@@ -233,8 +233,9 @@ class ParameterServer(Ending):
     ) -> Pending | None:
         """Overwrites this worker's parameters with the servers'.
 
-        names: the parameters to pull, by default all. rows[name] (one-dimensional, integers) selects rows of a
-        parameter. wait=False returns a Pending at once; its wait() writes the parameters.
+        names: the parameters to pull, by default all.
+        rows: maps a parameter's name to the row numbers to pull, a one-dimensional integer tensor.
+        wait: with False, a Pending is returned at once, and its wait() writes the parameters.
         """
         worker = self._require_worker("pull")
         return _wait(worker.start("pull", None, worker.wanted(names, rows)), wait)
@@ -271,10 +272,13 @@ class ParameterServer(Ending):
     ) -> None:
         """Restores parameter values, per-parameter state and group options on servers and workers.
 
-        All workers call it between two updates; the lowest rank's values are used. saved: from this worker's
-        checkpoint(), or a list of all workers', or None. A list may come from another set of workers; the residuals are
-        then redistributed so that their total effect on the model is unchanged. Residuals that cannot be taken over
-        give a RuntimeWarning.
+        All workers call it between two updates; the lowest rank's values are used.
+
+        optimizer: supplies the parameter groups' options.
+        state: each parameter's optimizer state, the first result of checkpoint().
+        saved: the second result of this worker's checkpoint(), or a list of all workers', or None. A list may come from
+            another set of workers; the residuals are then redistributed so that their total effect on the model is
+            unchanged. Residuals that cannot be taken over give a RuntimeWarning.
         """
         worker, own = self._require_worker("restore"), None
         all_saved = [saved] if isinstance(saved, Mapping) else list(saved or [])
@@ -300,11 +304,15 @@ class ParameterServer(Ending):
     def stats(self) -> dict[str, Any]:
         """Returns this rank's statistics, including everything in ``comm.stats``.
 
-        On workers ``sent_bytes`` and ``received_bytes``, to and from other ranks. On servers ``"server"``: the same,
-        and ``shard_bytes``; ``staleness``, a histogram of how many pushes a pulling worker was ahead of the slowest;
-        ``lag``, a histogram of how many shard updates the parameters behind a gradient were missing; ``queue``, a
-        histogram of the queue length when a request arrived; and ``queue_length``, the current length. The byte counts
-        exclude message headers.
+        Workers have ``sent_bytes`` and ``received_bytes``, to and from other ranks, without message headers. Servers
+        have a dict under ``"server"``, with the same two counts and:
+
+        shard_bytes: the size of the parameters that this server holds.
+        staleness: a histogram of how many pushes a pulling worker was ahead of the slowest.
+        lag: a histogram of how many updates a shard received between a worker's pull and its push of the resulting
+            gradient.
+        queue: a histogram of the queue length when a request arrived.
+        queue_length: the current length of the queue.
         """
         stats: dict[str, Any] = {**training_stats(self._holders.comm), **(self._worker.stats() if self._worker else {})}
         if self._server is not None:
@@ -355,9 +363,10 @@ class ParameterServer(Ending):
         return overdue
 
     def _finish(self, call: str, wait: bool | None) -> Timeout | None:
-        """Pulls the final model if this rank is to have it, and waits for the client's and the server's thread.
+        """Pulls the final model if this rank is in Settings.readers, and joins the client and server threads.
 
-        Returns a Timeout that only this rank is to raise: the workers that it has stopped waiting for may continue.
+        Returns a Timeout if it stopped waiting for other workers. Only this rank is to raise it, since those workers
+        may continue.
         """
         assert self._client
         overdue = None
@@ -404,7 +413,7 @@ class ParameterServer(Ending):
             self._close(None)  # Rank 0 has no use for the final model now, so it may lack slower workers' updates.
         except Exception as error:
             log.warning("ParameterServer, at exit: rank %d: %s: %s", self._rank, type(error).__name__, error)
-            if self._is_in_main and not is_known:
+            if self._created_in_main_thread and not is_known:
                 fail_at_exit(error)
 
     def _surviving_workers(self) -> list[int]:

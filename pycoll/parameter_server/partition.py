@@ -32,7 +32,11 @@ def as_rows(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def cut(named: Sequence[Named], servers: Sequence[int], piece_bytes: int, compressed: Sequence[bool]) -> list[Piece]:
-    """Cuts parameters into pieces of at most piece_bytes of float32, or else of one row, each with its server."""
+    """Cuts parameters into ranges of rows, assigns each range to a server, and returns them as Pieces.
+
+    piece_bytes: the maximum size of a piece in float32. A piece has at least one row, even if that is larger.
+    compressed: for each parameter, whether codecs apply to it.
+    """
     ranges: dict[str, tuple[int, int, int]] = {}
     bytes_of: dict[str, int] = {}
     for i, (name, parameter) in enumerate(named):

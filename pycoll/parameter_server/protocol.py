@@ -11,9 +11,12 @@ from ..codec import decode
 
 @dataclass(frozen=True)
 class Entry:
-    """Some rows of a piece in a message, or all if `rows` is None. `wire` is plain float32, or uint8 from a codec.
+    """A message's gradient or parameter values for one Piece (a range of a parameter's rows).
 
-    Plain values may share the memory of a gradient or a parameter, and then change with it.
+    piece: the Piece's index.
+    rows: the row numbers within the piece, or None for all.
+    wire: the values as float32, or a codec's output as uint8. Unencoded values may share the memory of a gradient or a
+        parameter, and then change with it.
     """
 
     piece: int
@@ -34,13 +37,16 @@ class Entry:
         return self if self.encoded else replace(self, wire=self.wire.copy())
 
     def outline(self) -> Entry:
-        """Returns the entry without its plain values, which can be read from the shard again. Encoded ones stay."""
+        """Returns the entry without its values if they are unencoded, since those can be read from the shard again.
+
+        An encoded entry is returned unchanged.
+        """
         return self if self.encoded else replace(self, wire=np.empty(0, np.float32))
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """A piece from a checkpoint: its float32 values, and its optimizer state."""
+    """The float32 values and optimizer state of one Piece (a range of a parameter's rows), loaded from a checkpoint."""
 
     piece: int
     numbers: np.ndarray

@@ -20,17 +20,17 @@ class Residuals:
     def __init__(self, codec: Codec | None, stream: int) -> None:
         self._codec, self._stream = codec, stream
         self._store = FeedbackStore(Compression(Identity()))  # Residuals are float32 with every codec.
-        self._rows: dict[int, np.ndarray] = {}  # the store's arrays as NumPy sees them, by piece
+        self._piece_residuals: dict[int, np.ndarray] = {}  # the store's arrays as NumPy sees them, by piece
         self._store.step = -1
 
     def step(self) -> None:
-        """Begins the next step, to which the following entries belong."""
+        """Advances the step counter that entry() passes to the codec. Called before gradients are encoded."""
         self._store.step += 1
 
     def state(self, pieces: Sequence[Piece]) -> dict[str, Any]:
-        """Returns the state for load(): `step`, and the residual rows of each parameter that has any, by its index."""
+        """Returns the state for load(): {"step": the step counter, "residuals": {parameter index: residual array}}."""
         whole: dict[int, np.ndarray] = {}
-        for index, kept in self._rows.items():
+        for index, kept in self._piece_residuals.items():
             rows = max(piece.end for piece in pieces if piece.parameter == pieces[index].parameter)
             piece = pieces[index]
             array = whole.setdefault(piece.parameter, np.zeros((rows, kept.shape[1]), np.float32))
@@ -42,7 +42,7 @@ class Residuals:
         self._store.step = state["step"]
         whole = {parameter: np.asarray(array, np.float32) for parameter, array in state["residuals"].items()}
         self._store.clear()
-        self._rows = {}
+        self._piece_residuals = {}
         for piece in pieces:
             if piece.parameter in whole and piece.compressed and self._codec is not None:
                 saved = whole[piece.parameter][piece.begin : piece.end]
@@ -67,9 +67,11 @@ class Residuals:
         return Entry(piece.index, rows, wire)
 
     def _rows_of(self, piece: Piece, shape: tuple[int, ...]) -> np.ndarray:
-        if piece.index not in self._rows:
-            self._rows[piece.index] = self._store.view(_PieceLayout(piece.index, shape)).arrays["residuals"].numpy()
-        return self._rows[piece.index]
+        if piece.index not in self._piece_residuals:
+            self._piece_residuals[piece.index] = (
+                self._store.view(_PieceLayout(piece.index, shape)).arrays["residuals"].numpy()
+            )
+        return self._piece_residuals[piece.index]
 
 
 class _PieceLayout:

@@ -25,7 +25,8 @@ class Server:
     """Passes the workers' requests to this rank's dispatchers. One worker may be another thread of this process.
 
     dispatchers: one for each shard of which this rank is the primary or the backup.
-    meeting: where this thread regroups when ranks are lost. With None, all ranks raise instead.
+    meeting: the barrier at which this thread waits for a new communicator when ranks are lost. With None, a loss makes
+        all ranks raise instead.
     """
 
     def __init__(self, holders: Holders, dispatchers: dict[int, Dispatcher], meeting: Meeting | None) -> None:
@@ -34,7 +35,7 @@ class Server:
         self.copies = Copies()
         self._holders = holders
         self._lock = threading.Lock()  # It guards the dispatchers, and sending.
-        self._loss: PeerFailed | None = None  # for this process's worker, while it waits
+        self._peer_failure: PeerFailed | None = None  # for this process's worker, while it waits
         self._last_request_at = time.monotonic()
         self._thread: threading.Thread | None = None
         self.connect()
@@ -43,9 +44,9 @@ class Server:
             meeting.join(self.connect)
 
     def connect(self) -> None:
-        """Switches to the current communicator."""
-        self._requests, self._to_servers = Responder(self._holders.comm), Requester(self._holders.comm)
-        self._loss = None
+        """Switches to the current communicator. Called at the start, and again after ranks are lost."""
+        self._requests, self._replication_requester = Responder(self._holders.comm), Requester(self._holders.comm)
+        self._peer_failure = None
 
     def start(self) -> None:
         """Starts run() in a thread, beside this process's worker."""
@@ -64,9 +65,9 @@ class Server:
             raise self.error
 
     def await_workers(self) -> None:
-        """Waits until all workers have left this rank's shards.
+        """Waits until every worker has told this rank's shards that it has closed, or has been lost.
 
-        Raises the error of start()'s thread, which checks the deadlines meanwhile.
+        Raises any error of the server thread, which checks the timeouts meanwhile.
         """
         pause = _POLL_INTERVAL / 32
         while self.error is None:
@@ -85,7 +86,10 @@ class Server:
                 self._meeting.leave()
 
     def serve_workers(self) -> None:
-        """Serves as run() does, but only until all workers have left. start() must follow."""
+        """Serves like run(), but returns once all workers have closed.
+
+        Call start() afterwards, to serve the ranks that have yet to pull the final model.
+        """
         self._run(self._active_workers)
 
     def _run(self, awaited: Callable[[], set[int]]) -> None:
@@ -97,7 +101,7 @@ class Server:
                 except PeerFailed as loss:
                     if self._meeting is None or self.error is not None:
                         raise
-                    self._loss = loss
+                    self._peer_failure = loss
                     self._meeting.regroup()
         except BaseException as error:
             self.fail(error)
@@ -105,14 +109,18 @@ class Server:
 
     def _serve(self, awaited: Callable[[], set[int]]) -> None:
         while awaited() or self.copies.has_unacknowledged:
-            if self._active_ranks() - {self._holders.own} or self.copies.has_unacknowledged or self._has_copies():
+            if (
+                self._active_ranks() - {self._holders.own}
+                or self.copies.has_unacknowledged
+                or self._holds_replicated_shard()
+            ):
                 message = self._next_message()
                 self._on_message(self._holders.ranks[message.source], loads(message.content))
             else:  # this process's worker does not need messages
                 time.sleep(_POLL_INTERVAL)
                 self._check_deadlines()
         self._requests.flush()
-        self._to_servers.flush()
+        self._replication_requester.flush()
 
     def _on_message(self, sender: int, message: Request | Forwarded | Stored) -> None:
         if isinstance(message, Request):
@@ -123,7 +131,9 @@ class Server:
                 self.copies.stored(message)
                 return
             request = message.request
-            self._holders.send(self._to_servers, Stored(request.shard, message.worker, request.number), sender)
+            self._holders.send(
+                self._replication_requester, Stored(request.shard, message.worker, request.number), sender
+            )
             self.dispatchers[request.shard].take(message.worker, request, lambda reply: None)
 
     def ask_local(self, request: Request, timeout: float) -> Reply:
@@ -150,8 +160,8 @@ class Server:
                 self.fail(error)
         end = time.monotonic() + timeout
         while not answered.wait(_POLL_INTERVAL):
-            if self.error is not None or self._loss is not None:
-                raise self.error or self._loss  # type: ignore[misc]
+            if self.error is not None or self._peer_failure is not None:
+                raise self.error or self._peer_failure  # type: ignore[misc]
             if time.monotonic() > end:
                 raise Timeout(
                     f"parameter server: rank {self._holders.own} got no reply from its own server in {timeout:g} s"
@@ -159,7 +169,7 @@ class Server:
         return replies[0]
 
     def fail(self, error: BaseException) -> None:
-        """Makes all ranks raise the error; the first one counts."""
+        """Makes all ranks raise `error`, unless this server has failed with another error before."""
         with self._lock:
             if self.error is None:
                 self.error = error
@@ -178,7 +188,7 @@ class Server:
                 "queue_length": sum(each.waiting() for each in primaries),
                 "shard_bytes": sum(each.store.nbytes for each in self.dispatchers.values()),
                 "received_bytes": self._requests.received_bytes,
-                "sent_bytes": self._requests.sent_bytes + self._to_servers.sent_bytes,
+                "sent_bytes": self._requests.sent_bytes + self._replication_requester.sent_bytes,
             }
 
     def _primary_dispatchers(self) -> list[Dispatcher]:
@@ -186,14 +196,14 @@ class Server:
         return [self.dispatchers[shard] for shard in self._holders.primary_shards(self._holders.own)]
 
     def _active_workers(self) -> set[int]:
-        """Returns the workers that have yet to leave one of this rank's shards."""
+        """Returns the workers that at least one of this rank's shards still counts as neither closed nor lost."""
         return set().union(*(each.present() for each in list(self.dispatchers.values())))
 
     def _active_ranks(self) -> set[int]:
         """Returns the active workers, and the ranks that have yet to pull the final model."""
         return self._active_workers().union(*(each.readers for each in self.dispatchers.values()))
 
-    def _has_copies(self) -> bool:
+    def _holds_replicated_shard(self) -> bool:
         """Returns whether this rank is the primary or the backup of a replicated shard."""
         return any(len(replicas) > 1 and self._holders.own in replicas for replicas in self._holders.replicas.values())
 
@@ -211,7 +221,7 @@ class Server:
             backup = self._holders.copy_of(request.shard)
             if backup is not None:
                 answer = self.copies.forwarded(worker, request, answer)
-                self._holders.send(self._to_servers, Forwarded(worker, request), backup)
+                self._holders.send(self._replication_requester, Forwarded(worker, request), backup)
             self.dispatchers[request.shard].take(worker, request, answer)
 
     def _check_deadlines(self) -> None:

@@ -42,7 +42,10 @@ class Settings:
         piece_bytes: Any,
         on_failure: Any,
     ) -> Settings:
-        """Validates the arguments for a world of `size` ranks, and returns the Settings. Raises InvalidArgument."""
+        """Validates ParameterServer's arguments for `size` ranks, and returns them as Settings.
+
+        Raises InvalidArgument if an argument is invalid, or if a rank is neither a server nor a worker.
+        """
         check_name("ParameterServer", "on_failure", on_failure, ("raise", "continue"))
         if piece_bytes is not None:
             check_whole("ParameterServer", "piece_bytes", piece_bytes, 1)
@@ -65,15 +68,15 @@ class Settings:
 
     @property
     def readers(self) -> set[int]:
-        """The ranks that wait for the final model: rank 0, where scripts save, and the workers that serve."""
+        """The ranks that pull the final model: rank 0, where scripts save it, and workers that are also servers."""
         return {0} | (set(self.servers) & set(self.workers))
 
     def facts(self) -> dict[str, str]:
-        """Returns the settings as texts, on all of which the ranks must agree."""
+        """Returns each setting as a string, by name, for the check that all ranks have the same settings."""
         return {field.name: str(getattr(self, field.name)) for field in fields(self)}
 
     def cut(self, named: Sequence[Named], optimizer: torch.optim.Optimizer) -> list[Piece]:
-        """Returns the parameters' pieces, with their servers.
+        """Cuts the parameters into Pieces (ranges of rows), each assigned to a server.
 
         Parameters stay whole unless the optimizer is elementwise.
         """
@@ -86,7 +89,10 @@ class Settings:
 
 
 def _ranks_of(what: str, given: Any, size: int) -> list[int]:
-    """Returns the sorted ranks in an argument, or all ranks for None. Raises InvalidArgument."""
+    """Returns the ranks in `given` sorted, or all ranks for None. what: the argument's name, for the error message.
+
+    Raises InvalidArgument unless `given` has at least one rank, and only ranks from 0 to size - 1.
+    """
     try:
         ranks = list(range(size) if given is None else given)
         whole = sorted({operator.index(rank) for rank in ranks})

@@ -1,4 +1,4 @@
-"""The pieces that one server holds, and the torch optimizer that updates them. Nothing here communicates."""
+"""A server's pieces (row ranges) of the parameters, and the optimizer that updates them. Nothing here communicates."""
 
 import copy
 from collections.abc import Iterable, Sequence
@@ -78,7 +78,7 @@ class Shard:
         self._given = [_option_reprs(new) for new in options]
 
     def own_options(self) -> list[dict[str, Any]]:
-        """Returns the state that the optimizer keeps in its groups, such as a count of steps."""
+        """Returns each parameter group's entries that the optimizer itself has changed, such as a step count."""
         groups = self._optimizer.param_groups
         for group, given, own in zip(groups, self._given, self._own, strict=True):
             own.update(key for key, _ in _option_reprs(group).items() - given.items())
@@ -112,11 +112,19 @@ class Shard:
         self._collected[worker] = gradients
 
     def edit(self, worker: int, edits: Sequence[tuple[Entry, str]]) -> None:
-        """Stores a worker's edited pieces for the next update. The worker must have pulled them since the last one."""
+        """Stores the pieces that a worker's training script has overwritten. The next update() applies them first.
+
+        The worker must have pulled these pieces since the last update.
+
+        edits: each piece's new values, with the name of the dtype in which the worker had pulled it.
+        """
         self._edits[worker] = edits
 
     def _apply_edits(self) -> None:
-        """Applies the lowest rank's edit of each piece. Elements that it left alone keep their float32 precision."""
+        """Writes the values stored by edit() into the shard. If workers edited the same piece, the lowest rank wins.
+
+        Elements that the worker did not change keep their float32 precision, unless it changed over 90% of the piece.
+        """
         done = set()
         for worker, edits in sorted(self._edits.items()):
             for entry, dtype in edits:
@@ -160,7 +168,10 @@ class Shard:
         self.version += 1
 
     def read(self, worker: int, wanted: Iterable[tuple[int, np.ndarray | None]]) -> list[Entry]:
-        """Returns the entries for a worker's pull. Those that no codec encodes share the parameters' memory."""
+        """Returns the parameter values for a worker's pull. Unencoded entries may share the parameters' memory.
+
+        wanted: (piece index, row numbers within the piece) pairs; None stands for all rows.
+        """
         entries = []
         self._pulls[worker] += 1
         for i, rows in wanted:
@@ -191,7 +202,10 @@ class Shard:
         return [Entry(i, None, self._rows(i, None)) for i in pieces]
 
     def again(self, entries: Iterable[Entry]) -> list[Entry]:
-        """Rebuilds the entries that read() returned from their outlines, for a repeated request."""
+        """Rebuilds the entries of an earlier reply from their Entry.outline(), to answer a request that was sent again.
+
+        Encoded entries are reused, and unencoded ones get the shard's current values.
+        """
         return [
             each if each.encoded else Entry(each.piece, each.rows, self._rows(each.piece, each.rows))
             for each in entries

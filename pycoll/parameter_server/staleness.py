@@ -38,7 +38,7 @@ def bounded(staleness: int) -> Mode:
 
 
 def mode_of(mode: str | Mode) -> Mode:
-    """Returns the Mode for a mode's name, or the given Mode. Raises InvalidArgument."""
+    """Returns the Mode named "sync" or "async", or the given Mode itself. Raises InvalidArgument for anything else."""
     if isinstance(mode, Mode):
         return mode
     known = {"sync": Mode("sync", 0), "async": Mode("async", math.inf)}
@@ -85,15 +85,15 @@ class StalenessBound:
         self.clocks[worker] += 1
 
     def leave(self, worker: int) -> None:
-        """Marks a worker as finished, so that none waits for it.
+        """Marks a worker as finished, and removes its clock so that no other worker waits for it.
 
-        In mode "sync" its clock stays, since means need it.
+        In mode "sync" the clock stays, since every update needs a push from every worker.
         """
         self.left.add(worker)
         if not self.mode.averages:
             del self.clocks[worker]
 
     def drop(self, worker: int) -> None:
-        """Removes a lost worker, so that none waits for it, and means are taken over the others."""
+        """Removes a lost worker, so that no worker waits for it, and mode "sync" averages the survivors' gradients."""
         self.left.add(worker)
         self.clocks.pop(worker, None)

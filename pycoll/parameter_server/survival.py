@@ -16,7 +16,7 @@ from .server import Server
 
 
 @dataclass
-class _Arrangement:
+class _ShardPlacement:
     """The servers of each shard after a loss, and the shards that this rank has received."""
 
     comm: Any  # the communicator on which it was made
@@ -27,8 +27,8 @@ class _Arrangement:
 class Survival:
     """Recovers one rank's part of a parameter server after a loss of ranks.
 
-    No acknowledged push is lost, since the backup had it. Workers repeat their other pushes, which are numbered so
-    that none counts twice.
+    No acknowledged push is lost, since the backup server had it. Workers resend their unacknowledged pushes, which are
+    numbered so that none is applied twice.
     """
 
     def __init__(self, holders: Holders, recovery: Recovery) -> None:
@@ -45,19 +45,19 @@ class Survival:
         self._holders.move(self._recovery.comm)
         arranged = None
         while arranged is None or arranged.comm is not self._holders.comm:  # A further loss needs another one.
-            arranged = self._recovery.run(self._arrange, regroup=self._holders.move)
-            self._adopt(arranged)
+            arranged = self._recovery.run(self._restore_backups, regroup=self._holders.move)
+            self._apply_placement(arranged)
 
-    def _adopt(self, arranged: _Arrangement) -> None:
+    def _apply_placement(self, arranged: _ShardPlacement) -> None:
         self._holders.replicas = arranged.of
         if self.server:
             self.server.dispatchers.update(arranged.received)
             self.server.copies.forget()
 
-    def _arrange(self) -> _Arrangement:
-        """Brings the backups up to date, and creates those that are missing. Collective."""
+    def _restore_backups(self) -> _ShardPlacement:
+        """Brings surviving backup servers up to date, and gives a new backup to shards that lack one. Collective."""
         survivors = self._holders.ranks
-        arranged = _Arrangement(self._holders.comm, {})
+        arranged = _ShardPlacement(self._holders.comm, {})
         for shard, before in self._holders.replicas.items():
             replicas = [rank for rank in before if rank in survivors]
             if not replicas:
@@ -67,7 +67,9 @@ class Survival:
                     "a snapshot"
                 )
             if len(replicas) == 2:
-                self._send(replicas, lambda shard=shard: self._local_server().copies.of(shard), self._catch_up)
+                self._send(
+                    replicas, lambda shard=shard: self._local_server().copies.of(shard), self._apply_missed_requests
+                )
             arranged.of[shard] = replicas
         if self.server:
             for dispatcher in self.server.dispatchers.values():
@@ -87,7 +89,7 @@ class Survival:
         assert self.server
         return self.server
 
-    def _catch_up(self, requests: list[Forwarded]) -> None:
+    def _apply_missed_requests(self, requests: list[Forwarded]) -> None:
         for each in requests:
             self._local_server().dispatchers[each.request.shard].take(each.worker, each.request, lambda _: None)
 

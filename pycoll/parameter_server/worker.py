@@ -75,13 +75,14 @@ class Worker:
     ) -> None:
         """Keeps `optimizer`, so that changes to the options of its groups can be sent to the servers."""
         self._client, self._named, self._pieces, self._cache = client, named, pieces, cache
-        self._by_name = {name: i for i, (name, _) in enumerate(named)}
+        self._index_by_name = {name: i for i, (name, _) in enumerate(named)}
         self._pieces_of = [[piece for piece in pieces if piece.parameter == i] for i in range(len(named))]
         self._residuals = Residuals(codec, stream=client.rank)
-        self._optimizer, self._options = optimizer, ""
-        self._changed_options()
-        self._overruled: list[tuple[float, float]] | None = []  # the latest pushes' rates: its own, and the servers'
-        self._pushes = 0
+        self._optimizer, self._last_options_repr = optimizer, ""
+        self._take_changed_options()
+        # The latest pushes' learning rates: this worker's, and the far lower one that the servers applied.
+        self._overruled_lrs: list[tuple[float, float]] | None = []
+        self._push_count = 0
         self._edits: dict[int, list[tuple[Entry, str]]] = {}  # by server
 
     def watch(self) -> EditWatch:
@@ -97,10 +98,15 @@ class Worker:
                 self._edits.setdefault(piece.server, []).append((entry, str(dtype).removeprefix("torch.")))
 
     def start(self, call: str, gradients: Mapping[str, torch.Tensor | None] | None, wanted: Rows | None) -> Pending:
-        """Starts a push of `gradients`, a pull of `wanted`, or both. Raises InvalidArgument."""
+        """Starts a push of `gradients`, a pull of the pieces and rows in `wanted`, or both. None omits that part.
+
+        call: the name of the API call, for messages.
+
+        Raises InvalidArgument for an unknown parameter name or an invalid gradient.
+        """
         what = self._error_prefix(call)
         pushed = None if gradients is None else self._checked_gradients(gradients)
-        options = None if gradients is None else self._changed_options()
+        options = None if gradients is None else self._take_changed_options()
         versions, rates = dict(self._cache.versions), rates_of(self._optimizer.param_groups)
         self._warn_if_overruled()
         edits, self._edits = self._edits, {}
@@ -117,7 +123,7 @@ class Worker:
                 )
                 for server in self._client.servers
             }
-            for server, entry in self._entries(pushed or []):
+            for server, entry in self._encode_gradients(pushed or []):
                 requests[server].push.append(entry)  # type: ignore[union-attr]
             for index, rows in wanted or []:
                 requests[self._pieces[index].server].pull.append((index, rows))  # type: ignore[union-attr]
@@ -128,20 +134,23 @@ class Worker:
                 self._compare_rates(rates, replies[self._client.servers[0]].rates or rates)
             return replies
 
-        self._pushes += pushed is not None
+        self._push_count += pushed is not None
         return Pending(what, self._client, job, None if wanted is None else self._cache.show)
 
     def wanted(self, names: Iterable[str] | None, rows: Mapping[str, torch.Tensor] | None) -> Rows:
-        """Returns the pieces and rows that a pull of these names and rows needs. Raises InvalidArgument."""
-        chosen = list(self._by_name) if names is None else list(names)
+        """Translates a pull's arguments into (piece index, row numbers within the piece) pairs; None means all rows.
+
+        Raises InvalidArgument for an unknown parameter name or invalid row numbers.
+        """
+        chosen = list(self._index_by_name) if names is None else list(names)
         wanted: Rows = []
         for name in chosen:
-            if name not in self._by_name:
+            if name not in self._index_by_name:
                 raise InvalidArgument(f"pull: there is no parameter '{name}'")
-        counts = {name: as_rows(self._named[self._by_name[name]][1]).shape[0] for name in chosen}
+        counts = {name: as_rows(self._named[self._index_by_name[name]][1]).shape[0] for name in chosen}
         limits = limits_of(rows or {}, counts, self._client.rank)
         for name in chosen:
-            i = self._by_name[name]
+            i = self._index_by_name[name]
             if name not in limits:
                 wanted += [(piece.index, None) for piece in self._pieces_of[i]]
                 continue
@@ -158,9 +167,9 @@ class Worker:
         return self._joined_states(self._ask("optimizer_state", requests))
 
     def state(self) -> tuple[dict[torch.Tensor, dict[str, Any]], dict[str, Any]]:
-        """Returns the servers' optimizer state of each parameter, and the rest of a checkpoint, for load().
+        """Returns two parts of a checkpoint for load(): the servers' optimizer state of each parameter, and a dict.
 
-        That rest has `step` and `residuals`, the state of error feedback, and `exact`, the servers' float32 values of
+        The dict has `step` and `residuals`, the state of error feedback, and `exact`, the servers' float32 values of
         the parameters that workers get rounded or encoded. State that the servers' optimizer keeps in its parameter
         groups is copied to the groups of this worker's optimizer.
         """
@@ -194,9 +203,9 @@ class Worker:
         saved: the second result of state(), or None.
         """
         saved = {"step": -1, "residuals": {}, "exact": {}} if saved is None else saved
-        residuals = {self._by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
+        residuals = {self._index_by_name[name]: array.numpy() for name, array in saved["residuals"].items()}
         options = [options_of(group) for group in optimizer.param_groups]
-        self._changed_options()  # Later changes are relative to these.
+        self._take_changed_options()  # Later changes are relative to these.
         requests = {server: Request(options, load=[]) for server in self._client.servers}
         for piece in self._pieces:
             name, parameter = self._named[piece.parameter]
@@ -220,7 +229,7 @@ class Worker:
 
     def _error_prefix(self, call: str) -> str:
         """Returns the beginning of an error message about this call."""
-        return f"{call}: rank {self._client.rank}, after {self._pushes} pushes"
+        return f"{call}: rank {self._client.rank}, after {self._push_count} pushes"
 
     def _joined_states(self, replies: dict[int, Reply]) -> dict[torch.Tensor, dict[str, Any]]:
         parts = {i: state for reply in replies.values() for i, state in (reply.state or {}).items()}
@@ -243,16 +252,19 @@ class Worker:
         self._ask("close", requests)
 
     def _compare_rates(self, own: list[float], applied: list[float]) -> None:
-        if (overruled := self._overruled) is not None:
+        if (overruled := self._overruled_lrs) is not None:
             if max(own, default=0) > _OVERRULED_FACTOR * max(applied, default=0):
                 overruled.append((max(own), max(applied)))
             else:
                 overruled.clear()
 
     def _warn_if_overruled(self) -> None:
-        """Warns once if the first worker's learning-rate schedule has ended while this one still has steps to make."""
-        if len(latest := list(self._overruled or ())) >= _OVERRULED_PUSHES:
-            self._overruled = None
+        """Warns once if the servers keep applying a far lower learning rate than this worker's.
+
+        Servers follow the lowest-ranked worker's schedule, which may have ended while this worker still trains.
+        """
+        if len(latest := list(self._overruled_lrs or ())) >= _OVERRULED_PUSHES:
+            self._overruled_lrs = None
             warnings.warn(
                 f"push: rank {self._client.rank} has the learning rate {latest[-1][0]:g}, but servers apply "
                 f"{latest[-1][1]:g} of a lower-ranked worker's schedule; close() a worker when it has finished, and "
@@ -261,7 +273,7 @@ class Worker:
                 level_of_program(),
             )
 
-    def _entries(self, gradients: list[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, Entry]]:
+    def _encode_gradients(self, gradients: list[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, Entry]]:
         """Yields the server and the encoded entry of each piece of these gradients."""
         self._residuals.step()
         for i, gradient in gradients:
@@ -280,19 +292,19 @@ class Worker:
     def _checked_gradients(self, gradients: Mapping[str, torch.Tensor | None]) -> list[tuple[int, torch.Tensor]]:
         checked = []
         for name, gradient in gradients.items():
-            if name not in self._by_name:
+            if name not in self._index_by_name:
                 raise InvalidArgument(f"push: there is no parameter '{name}'")
             if gradient is None:
                 continue
-            check_gradient(name, gradient, self._named[self._by_name[name]][1].shape, self._client.rank)
-            checked.append((self._by_name[name], gradient.detach()))
+            check_gradient(name, gradient, self._named[self._index_by_name[name]][1].shape, self._client.rank)
+            checked.append((self._index_by_name[name], gradient.detach()))
         return checked
 
-    def _changed_options(self) -> list[dict[str, Any]] | None:
+    def _take_changed_options(self) -> list[dict[str, Any]] | None:
         """Returns the groups' options if a scheduler, say, has changed them since the last call; else None."""
         now = [options_of(group) for group in self._optimizer.param_groups]
-        before, self._options = self._options, repr(now)
-        return now if before != self._options else None
+        before, self._last_options_repr = self._last_options_repr, repr(now)
+        return now if before != self._last_options_repr else None
 
 
 __all__ = ["Pending", "Worker"]

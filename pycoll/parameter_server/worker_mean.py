@@ -12,7 +12,10 @@ _NONE, _DENSE, _SPARSE = range(3)
 
 @torch.no_grad()
 def average_gradients(workers: Communicator, parameters: Sequence[torch.Tensor]) -> None:
-    """Replaces gradients by their means. Collective. Sparse ones stay as they are, since torch cannot clip them."""
+    """Replaces each dense .grad with its mean over `workers`. Collective.
+
+    Sparse gradients stay as they are, since torch cannot clip them.
+    """
     kinds = np.array(
         [_NONE if p.grad is None else _SPARSE if p.grad.is_sparse else _DENSE for p in parameters], np.uint8
     )

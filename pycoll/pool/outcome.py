@@ -50,7 +50,10 @@ class Raised:
 
 
 def attempt(call: Call, retries: int, retry_on: RetryOn) -> Outcome:
-    """Makes a call, with retries after `retry_on`, and returns its outcome. Only KeyboardInterrupt propagates."""
+    """Runs `call`, and returns (True, its result) or (False, its exception as a Raised).
+
+    An exception of a type in `retry_on` is retried up to `retries` times. Only KeyboardInterrupt propagates.
+    """
     function, args, kwargs = call
     while True:
         try:
@@ -65,7 +68,12 @@ def attempt(call: Call, retries: int, retry_on: RetryOn) -> Outcome:
 
 @dataclass
 class Chunk:
-    """The results of some of map's calls, up to the one that raised, or until the time limit."""
+    """The results of a group of consecutive calls of TaskPool.map, which a worker ran as one task.
+
+    results: those of the calls before the first exception or the time limit.
+    raised: that exception, if there was one.
+    seconds: how long the calls took.
+    """
 
     results: list[Any]
     raised: Raised | None
@@ -103,16 +111,20 @@ def chunk(function: Callable[..., Any], columns: list[Any], retries: int, retry_
 
 
 def pack_outcomes(seconds: float, outcomes: list[Outcome] | Exception) -> np.ndarray:
-    """Serializes a worker's reply: the outcomes of a batch's first calls, or why it could not read the batch."""
+    """Serializes a worker's reply to a batch of calls.
+
+    seconds: how long the calls took.
+    outcomes: those of the calls that the worker ran, or the exception that kept it from unpickling the batch.
+    """
     if isinstance(outcomes, Exception):
         return dumps((seconds, Raised(outcomes).portable()))
     try:
-        return dumps((seconds, [_portable(outcome) for outcome in outcomes]))
+        return dumps((seconds, [_picklable_outcome(outcome) for outcome in outcomes]))
     except Exception:  # An element of a list or another container cannot be pickled.
-        return dumps((seconds, [_portable(outcome, checks_elements=True) for outcome in outcomes]))
+        return dumps((seconds, [_picklable_outcome(outcome, checks_elements=True) for outcome in outcomes]))
 
 
-def _portable(outcome: Outcome, checks_elements: bool = False) -> Outcome:
+def _picklable_outcome(outcome: Outcome, checks_elements: bool = False) -> Outcome:
     succeeded, value = outcome
     if isinstance(value, Raised):
         return succeeded, value.portable()

@@ -77,20 +77,20 @@ class TaskPool(Executor):
         self._tasks = TaskQueue(comm.size - 1, waiting)
         self._workers: dict[int, RemoteWorker] = {}
         self._worker: Worker | None = None
-        self._pairs: list[Communicator] = []
+        self._master_worker_comms: list[Communicator] = []
         for rank in range(1, comm.size):
             pair = comm.split(0 if comm.rank in (0, rank) else None)
             if pair is None:
                 continue
-            self._pairs.append(pair)
+            self._master_worker_comms.append(pair)
             pair.timeout = comm.timeout if timeout is None else timeout
             if comm.rank == 0:
                 self._workers[rank] = RemoteWorker(pair, self._tasks, retries, kinds)
             else:
                 self._worker = Worker(pair)
-        self._watch: threading.Thread | None = None
+        self._silence_watch_thread: threading.Thread | None = None
         if len(workers := list(self._workers.values())) > 1 and timeout is None:
-            self._watch = start_thread("TaskPool: silent workers", lambda: watch_silences(workers))
+            self._silence_watch_thread = start_thread("TaskPool: silent workers", lambda: watch_silences(workers))
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Returns a future for ``function(*args, **kwargs)``, called on some rank."""
@@ -123,9 +123,12 @@ class TaskPool(Executor):
         """Yields `function`'s result for each tuple of the iterables' elements, which are consumed on demand.
 
         Calls are submitted as results are consumed, so inputs may be infinite; nothing runs until results are
-        requested. timeout: seconds from now after which a missing result raises TimeoutError. chunksize: calls per
-        task; 0 aims for about two milliseconds. buffersize: tasks submitted ahead, by default four per worker. ordered:
-        yields in input order, otherwise in completion order. A call's exception is raised in place of its result.
+        requested. A call's exception is raised in place of its result.
+
+        timeout: seconds from now after which a missing result raises TimeoutError.
+        chunksize: calls per task; 0 aims for tasks of about two milliseconds.
+        buffersize: the number of tasks submitted ahead, by default four per worker.
+        ordered: whether to yield in input order, rather than in completion order.
         """
         check_whole("TaskPool.map", "chunksize", chunksize, 0)
         if buffersize is not None:
@@ -153,15 +156,15 @@ class TaskPool(Executor):
         if wait:
             for worker in self._workers.values():
                 worker.thread.join()
-            if self._watch:
-                self._watch.join()
+            if self._silence_watch_thread:
+                self._silence_watch_thread.join()
 
     def stats(self) -> dict[str, Any]:
-        """Returns ``comm.stats``, plus ``"tasks"``, the number each worker has answered.
+        """Returns ``comm.stats``, plus ``"tasks"``: the number of tasks that each worker has completed, by rank.
 
-        A chunk of `map` counts as one.
+        A chunk of `map` counts as one task.
         """
-        every = [pair.stats() for pair in self._pairs]
+        every = [pair.stats() for pair in self._master_worker_comms]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
         sums = {what: sum(each[what] for each in every) for what in names}
         return {**sums, "tasks": {rank: worker.done for rank, worker in self._workers.items()}}

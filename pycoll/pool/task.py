@@ -39,6 +39,9 @@ class Task:
 
 
 def next_batch_size(done: int, seconds: float, nbytes: float, before: int) -> int:
-    """Returns the next batch's size, from the seconds and bytes that `done` tasks took. It grows fourfold at most."""
+    """Returns the number of tasks for the next batch, given that `done` tasks took `seconds` and `nbytes` bytes.
+
+    The result is at most four times `before`, the previous batch size.
+    """
     fit = min(TARGET_BATCH_SECONDS / max(seconds, 1e-9), MAX_BATCH_BYTES / max(nbytes, 1))
     return min(max(int(done * fit), 1), 4 * before, MAX_BATCH_TASKS)

@@ -18,8 +18,8 @@ class TaskQueue:
         self.workers = workers
         self._initial_workers, self._capacity = workers, capacity
         self._tasks: deque[Task] = deque()
-        self._changed = threading.Condition()  # Its lock guards all attributes.
-        self._batches = 0  # how many are in flight
+        self._condition = threading.Condition()  # Its lock guards all attributes.
+        self._batches_in_flight = 0  # how many are in flight
         self._closed = False
 
     def put(self, task: Task, waits: bool) -> None:
@@ -27,14 +27,14 @@ class TaskQueue:
 
         Raises RuntimeError after close(), and PeerFailed if no worker is alive.
         """
-        with self._changed:
+        with self._condition:
             if waits:
-                self._changed.wait_for(lambda: len(self._tasks) < self._capacity or self._closed or not self.workers)
+                self._condition.wait_for(lambda: len(self._tasks) < self._capacity or self._closed or not self.workers)
             self.check_open()
             if not self.workers:
                 raise PeerFailed(f"TaskPool: none of its {self._initial_workers} workers is left")
             self._tasks.append(task)
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def check_open(self) -> None:
         """Raises RuntimeError after close()."""
@@ -42,31 +42,34 @@ class TaskQueue:
             raise RuntimeError("cannot submit to a TaskPool that is shut down")
 
     def take(self, most: int, seconds: float) -> list[Task]:
-        """Returns a worker's next batch: up to `most` tasks, or its share of the queue.
+        """Returns a worker's next batch: at most `most` tasks, and at most one worker's even share of the queue.
 
-        It is empty if no task arrives within `seconds`.
+        The batch is empty if no task arrives within `seconds`.
         """
-        with self._changed:
-            self._changed.wait_for(lambda: self._tasks or self._ended(), seconds)
+        with self._condition:
+            self._condition.wait_for(lambda: self._tasks or self._ended(), seconds)
             most = min(most, -(-len(self._tasks) // max(self.workers, 1)))
             batch: list[Task] = []
             while self._tasks and len(batch) < most and not (batch and (self._tasks[0].alone or batch[0].alone)):
                 task = self._tasks.popleft()
                 if task.future.running() or task.future.set_running_or_notify_cancel():
                     batch.append(task)
-            self._batches += bool(batch)
-            self._changed.notify_all()
+            self._batches_in_flight += bool(batch)
+            self._condition.notify_all()
             return batch
 
     def answered(self, rest: Sequence[Task] = ()) -> None:
         """Marks a batch as answered, and puts its unfinished tasks, `rest`, back at the head of the queue."""
-        with self._changed:
-            self._batches -= 1
+        with self._condition:
+            self._batches_in_flight -= 1
             self._tasks.extendleft(reversed(rest))
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def divide(self, batch: list[Task], error: BaseException) -> None:
-        """Requeues the tasks of a batch that failed as a whole, each in a batch of its own. A single task fails."""
+        """Handles a batch that failed as a whole, by requeueing its tasks so that each is sent in a batch of its own.
+
+        If the batch has only one task, that task fails with `error` instead.
+        """
         if len(batch) == 1:
             batch[0].fail(error)
             self.answered()
@@ -76,12 +79,12 @@ class TaskQueue:
         self.answered(batch)
 
     def lose(self, batches: Sequence[list[Task]]) -> tuple[int, list[Task]]:
-        """Handles the death of a worker, given its unanswered batches.
+        """Handles the death of a worker, given its unanswered batches, of which it is assumed to have begun the first.
 
-        Returns the number of requeued tasks, and the tasks that fail. The worker had begun the first batch. A task that
-        is alone in that batch fails if it has used up its retries.
+        Returns the number of requeued tasks, and the tasks that the caller must fail. A task fails if it was alone in
+        the first batch and has used up its retries. If no worker is left, all tasks fail, including the queued ones.
         """
-        with self._changed:
+        with self._condition:
             self.workers -= 1
             begun = batches[0] if batches else []
             for task in begun:
@@ -97,8 +100,8 @@ class TaskQueue:
             if not self.workers:
                 failed += self._tasks
                 self._tasks.clear()
-            self._batches -= len(batches)
-            self._changed.notify_all()
+            self._batches_in_flight -= len(batches)
+            self._condition.notify_all()
         return len(requeued), failed
 
     def close(self, cancel: bool) -> None:
@@ -106,22 +109,22 @@ class TaskQueue:
 
         cancel: whether to cancel the queued ones, except those that a dead worker had begun.
         """
-        with self._changed:
+        with self._condition:
             self._closed = True
             if cancel:
                 cancelled = [task for task in self._tasks if task.future.cancel()]
                 self._tasks = deque(task for task in self._tasks if not task.future.cancelled())
                 for task in cancelled:
                     task.future.set_running_or_notify_cancel()  # This wakes the future's waiters.
-            self._changed.notify_all()
+            self._condition.notify_all()
 
     def ended(self) -> bool:
         """Returns whether the queue is closed and empty, and no batch is in flight that a death could requeue."""
-        with self._changed:
+        with self._condition:
             return self._ended()
 
     def _ended(self) -> bool:
-        return self._closed and not self._tasks and not self._batches
+        return self._closed and not self._tasks and not self._batches_in_flight
 
 
 __all__ = ["TaskQueue"]

@@ -15,16 +15,16 @@ from .pieces import BYTES, Pieces
 class BackgroundCopy:
     """A copy of contiguous host tensors that only `optimizer` changes, made by a background thread.
 
-    The optimizer's next step waits for the rest of the copy. The copy is read piece by piece, like Pieces.
+    The optimizer's next step waits for the rest of the copy. read() returns the copy in pieces of 1 MiB, like Pieces.
     """
 
     def __init__(self, tensors: Collection[torch.Tensor], optimizer: torch.optim.Optimizer) -> None:
-        self._original = Pieces(tensors)
-        self._memory = np.empty(self._original.bytes, np.uint8)
-        self._uncopied = set(range(len(self._original)))
+        self._live_pieces = Pieces(tensors)
+        self._memory = np.empty(self._live_pieces.bytes, np.uint8)
+        self._uncopied_pieces = set(range(len(self._live_pieces)))
         self._lock = threading.Lock()
-        self._handle = optimizer.register_step_pre_hook(lambda *_: self._copy_all())
-        start_thread("BackgroundCopy", self._work)
+        self._step_hook = optimizer.register_step_pre_hook(lambda *_: self._copy_all())
+        start_thread("BackgroundCopy", self._copy_at_low_priority)
 
     @staticmethod
     def takes(tensors: Collection[torch.Tensor]) -> bool:
@@ -33,25 +33,25 @@ class BackgroundCopy:
         return all(each.is_cpu and each.is_contiguous() and not (each.is_conj() or each.is_neg()) for each in tensors)
 
     def read(self, number: int) -> np.ndarray:
-        """Returns a piece as it was when the copy began."""
+        """Returns the 1 MiB piece `number` as it was when the copy began. Copies it first if needed."""
         piece = self._memory[number * BYTES : (number + 1) * BYTES]
         with self._lock:
-            if number in self._uncopied:
-                piece[:] = self._original.read(number)
-                self._uncopied.remove(number)
+            if number in self._uncopied_pieces:
+                piece[:] = self._live_pieces.read(number)
+                self._uncopied_pieces.remove(number)
         return piece
 
     def close(self) -> None:
         """Stops copying, and removes the hook from the optimizer."""
-        self._handle.remove()
+        self._step_hook.remove()
         with self._lock:
-            self._uncopied.clear()
+            self._uncopied_pieces.clear()
 
-    def _work(self) -> None:
+    def _copy_at_low_priority(self) -> None:
         with suppress(OSError):  # training and serving come first
             os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
         self._copy_all()
 
     def _copy_all(self) -> None:
-        for number in range(len(self._original) if self._uncopied else 0):
+        for number in range(len(self._live_pieces) if self._uncopied_pieces else 0):
             self.read(number)

@@ -1,4 +1,4 @@
-"""Brings a newcomer's state up to date: pieces are compared by checksum, and those that differ are sent."""
+"""Updates a joining rank's training state, by sending only the 1 MiB pieces whose checksums differ."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -14,11 +14,13 @@ from .state_source import Image, Shapes
 
 
 def complete(comm: Communicator, image: Image, members: Sequence[int]) -> tuple[Image | None, int]:
-    """Sends newcomers the pieces in which their state differs from the members'. Collective.
+    """Sends joining ranks the 1 MiB pieces in which their training state differs from the members'. Collective.
 
-    Returns the image that this rank has to load and the number of bytes received; None and 0 on members. members: the
-    ranks that have the state. The tensors in `image.common` are sent by all members, and those in `image.others` by the
-    first member.
+    Returns the Image that this rank has to load and the number of bytes received; None and 0 on members.
+
+    image: this rank's current state. All members share the sending of `image.common`; the first member alone sends
+        `image.others`.
+    members: the ranks that have the up-to-date state.
     """
     is_new = comm.rank not in members
     trees, common, others = comm.broadcast_object(image.outline() if comm.rank == members[0] else None, root=members[0])
@@ -30,10 +32,9 @@ def complete(comm: Communicator, image: Image, members: Sequence[int]) -> tuple[
 
 
 def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], members: Sequence[int]) -> None:
-    """Gives newcomers the mean of the members' residuals. Collective.
+    """Sets the joining ranks' error-feedback residuals to the mean over the ranks in `members`. Collective.
 
-    This keeps the mean residual over all ranks unchanged, which is the part of the gradients that error feedback has
-    yet to apply.
+    The mean residual over all ranks is the part of the gradients that is yet to be applied, and it stays unchanged.
     """
     is_new = comm.rank not in members
     for residual in residuals:
@@ -48,9 +49,12 @@ def share_residuals(comm: Communicator, residuals: Sequence[torch.Tensor], membe
 def _send_differences(
     comm: Communicator, tensors: Mapping[str, torch.Tensor], shapes: Shapes, owners: Sequence[int], is_new: bool
 ) -> int:
-    """Sends newcomers the pieces whose checksums differ, and returns the bytes that this rank has received.
+    """Sends joining ranks the 1 MiB pieces of `tensors` whose checksums differ from the sender's. Collective.
+
+    Returns the number of bytes that this rank has received.
 
     owners: the ranks that send. Pieces are assigned to them round-robin.
+    is_new: whether this rank is joining.
     """
     count = count_of(sum(math.prod(shape) * dtype.itemsize for shape, dtype in shapes.values()))
     takes_part = is_new or comm.rank in owners
@@ -60,7 +64,7 @@ def _send_differences(
     checksums[count] = is_new
     for number, owner in enumerate(owner_of):
         if pieces and (is_new or owner == comm.rank):
-            checksums[number] = _signed(pieces.checksum(number))
+            checksums[number] = _as_int64(pieces.checksum(number))
     table = comm.allgather(checksums).reshape(comm.size, count + 1)
     newcomers, sending, received = np.flatnonzero(table[:, count]).tolist(), [], 0
     for number, owner in enumerate(owner_of):
@@ -72,7 +76,7 @@ def _send_differences(
             elif comm.rank == rank:
                 content = np.empty(pieces.bytes_at(number), np.uint8)
                 comm.recv(content, owner)
-                if _signed(_core.checksum(content)) != table[owner, number]:
+                if _as_int64(_core.checksum(content)) != table[owner, number]:
                     raise TransportError(f"Handover: piece {number} of the state arrived corrupted at rank {comm.rank}")
                 pieces.write(number, content)
                 received += content.nbytes
@@ -81,7 +85,7 @@ def _send_differences(
     return received
 
 
-def _signed(checksum: int) -> int:
+def _as_int64(checksum: int) -> int:
     return checksum - (1 << 64) if checksum >> 63 else checksum
 
 

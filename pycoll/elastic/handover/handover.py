@@ -34,7 +34,7 @@ from .step_log import StepLog
 
 __all__ = ["Handover"]
 
-_PRIVATE = "private to each member"  # what a newcomer gets in place of such a state
+_PRIVATE_STATE_MARKER = "private to each member"  # what a newcomer gets in place of such a state
 
 
 class Handover:
@@ -107,16 +107,20 @@ class Handover:
         if isinstance(optimizer, OptimizerWrapper):
             follower_of(optimizer).in_lockstep = True  # All ranks meet in grow().
         # Such an optimizer tells Batches whose gradients were averaged.
-        self._reports_averages = isinstance(optimizer, DataParallelOptimizer)
-        self._stepped_ns: list[int] = []  # when any other kind of optimizer took its last step
+        self._optimizer_reports_averaged_ranks = isinstance(optimizer, DataParallelOptimizer)
+        self._last_step_ns: list[int] = []  # when any other kind of optimizer took its last step
         self._hook = None
-        if self._cursors and not self._reports_averages and isinstance(optimizer, torch.optim.Optimizer):
-            stepped = self._stepped_ns = [time.perf_counter_ns()]
+        if (
+            self._cursors
+            and not self._optimizer_reports_averaged_ranks
+            and isinstance(optimizer, torch.optim.Optimizer)
+        ):
+            stepped = self._last_step_ns = [time.perf_counter_ns()]
             self._hook = optimizer.register_step_post_hook(lambda *_: stepped.__setitem__(0, time.perf_counter_ns()))
         self._source: StateSource | None = None  # while a newcomer fetches the state
         self._fetch: StateFetch | None = None  # only on a newcomer
         self._members = [] if self._lineage.outside else self._comm.members  # the members that have the state
-        self._has_admitted = False  # in the latest grow()
+        self._last_grow_admitted_ranks = False  # in the latest grow()
         self._is_join_pending = False  # A join has begun, and followers must finish it even if the newcomers are lost.
         self._stats = {"fetched_bytes": 0, "fetch_seconds": 0.0, "steps_taken": 0, "different_bytes": 0, "seconds": 0.0}
 
@@ -145,14 +149,14 @@ class Handover:
         begin = time.monotonic()
         members, poll = self._poll(step)
         is_stale = poll.is_stale
-        if self._has_admitted:
-            self._has_admitted = False
+        if self._last_grow_admitted_ranks:
+            self._last_grow_admitted_ranks = False
             is_stale |= self._abandon_partial_calls()
         for cursor in self._cursors:
-            if self._reports_averages:
+            if self._optimizer_reports_averaged_ranks:
                 cursor.ledger.averages = True
             else:  # A member that has reached this call has taken part in all earlier steps.
-                cursor.ledger.count(members, *self._stepped_ns)
+                cursor.ledger.count(members, *self._last_step_ns)
         if self._source and (self._source.members != members or not (poll.asking or poll.fetching or poll.waiting)):
             self._close_source()
         if poll.asking:
@@ -162,16 +166,18 @@ class Handover:
         return self._apply_membership_change(step, begin) if members != self._members or is_stale else step
 
     def stats(self) -> dict[str, Any]:
-        """Everything in ``comm.stats``, plus handover statistics.
+        """Returns everything in ``comm.stats``, plus handover statistics.
 
-        `serving`: whether a newcomer is fetching state from this rank. `seconds`: this rank's time in the last grow()
-        that changed the membership. On a newcomer also `fetched_bytes` of state in `fetch_seconds`, `steps_taken`
-        (replayed afterwards), and `different_bytes` (the remaining difference, which the members waited for).
+        serving: whether a newcomer is fetching state from this rank.
+        seconds: this rank's time in the last grow() that changed the membership.
+        fetched_bytes, fetch_seconds: on a newcomer, the size of the state that it fetched, and the time that took.
+        steps_taken: on a newcomer, the steps that it replayed after the fetch.
+        different_bytes: on a newcomer, the size of the remaining difference, which the members waited for.
         """
         return {**self._comm.stats(), "serving": self._source is not None, **self._stats}
 
     def close(self) -> None:
-        """Releases the state kept for newcomers. Nothing else is closed."""
+        """Releases the copy of the training state kept for newcomers. The communicator and optimizer stay open."""
         if self._lineage.join_server:
             self._lineage.join_server.serves_state = False
         if self._hook:
@@ -205,8 +211,11 @@ class Handover:
         return members, poll
 
     def _abandon_partial_calls(self) -> bool:
-        """Abandons Snapshot.save() calls that members made after the grow() that admitted a rank, and returns whether
-        there were any. The new rank's program starts later, so it never makes them. Collective."""
+        """Aborts Snapshot.save() calls that only some ranks have made, and returns whether there were any. Collective.
+
+        This happens if members call save() after the grow() that admitted a rank. The new rank enters the training loop
+        after that point, so it never makes the call.
+        """
         followers = list(self._lineage.followers.values())
         calls = sum(follower.calls for follower in followers)
         most, negated_least = self._comm.allreduce(np.array([calls, -calls]), "max").tolist()
@@ -227,7 +236,7 @@ class Handover:
         The state served is the current one, or the copy that was made for an earlier newcomer.
         """
         join_server, comm = self._lineage.open_join_server(), self._comm
-        private = self._private_objects(comm)
+        private = self._find_rank_specific_objects(comm)
         if not self._source:
             image = self._image(comm.size, private)
             nbytes = sum(tensor.nbytes for tensor in (*image.common.values(), *image.others.values()))
@@ -272,8 +281,10 @@ class Handover:
         self._replay()
 
     def _replay(self) -> None:
-        """Replays the steps that the members have taken since the fetch. If that fails, the final transfer is
-        larger."""
+        """On a newcomer, replays the optimizer steps that the members have taken since it fetched their state.
+
+        A failed download is not an error: _transfer() then has more to send.
+        """
         if (fetch := self._fetch) and self._replay_optimizer:
             uncounted.add(self._replay_optimizer)  # The members' count includes these steps.
             try:
@@ -298,10 +309,10 @@ class Handover:
                 return found
             return torch.empty_strided(found.shape, strides, dtype=found.dtype).copy_(found)
 
-        for name, stateful in self._objects().items():
+        for name, stateful in self._objects_to_transfer().items():
             if name in self._state or name in image.trees:
                 state = rebuild(image.trees[name], tensor_of)
-                if isinstance(state, str) and state == _PRIVATE:
+                if isinstance(state, str) and state == _PRIVATE_STATE_MARKER:
                     raise InvalidArgument(
                         f"Handover: each member has its own state of '{name}', so a new rank cannot get it; give the "
                         "object a method move(comm) that divides the work anew, and pass it in followers= instead"
@@ -310,18 +321,20 @@ class Handover:
 
     # All.
 
-    def _private_objects(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
+    def _find_rank_specific_objects(self, comm: Communicator | ContinuingCommunicator) -> set[str]:
         """Returns the names of the objects whose state differs between members. Collective."""
-        all_digests = comm.allgather_object(digests_of(self._objects()) if self._members else {})
+        all_digests = comm.allgather_object(digests_of(self._objects_to_transfer()) if self._members else {})
         first: dict[str, bytes] = next(filter(None, all_digests), {})
         return {name for each in all_digests for name, digest in each.items() if first.get(name, digest) != digest}
 
     def _image(self, size: int, private: set[str]) -> Image:
-        states = {name: getattr(each, "common_state", each.state_dict)() for name, each in self._objects().items()}
-        return Image(*self._state.split(states | dict.fromkeys(private, _PRIVATE), size))
+        states = {
+            name: getattr(each, "common_state", each.state_dict)() for name, each in self._objects_to_transfer().items()
+        }
+        return Image(*self._state.split(states | dict.fromkeys(private, _PRIVATE_STATE_MARKER), size))
 
-    def _objects(self) -> dict[str, Any]:
-        """Returns all objects whose state a newcomer gets: the Handover's own, and each Follower.extra_state()."""
+    def _objects_to_transfer(self) -> dict[str, Any]:
+        """Returns, by name, the objects whose state a newcomer gets: the Handover's and Follower.extra_state()."""
         return self._state | {
             f"{name} in {key}": stateful
             for key, follower in self._lineage.followers.items()
@@ -337,7 +350,7 @@ class Handover:
         recovery = recovery_of(self._comm)
         before = set(self._members)
         self._members, (step, plans) = recovery.run(lambda: (recovery.comm.members, self._prepare(recovery.comm, step)))
-        self._has_admitted, journal().is_joining = not before.issuperset(self._members), False
+        self._last_grow_admitted_ranks, journal().is_joining = not before.issuperset(self._members), False
         # Only here is it certain that all survivors have the same plans, and that no others will follow instead.
         for follower, plan in plans:
             follower.commit(plan)
@@ -369,8 +382,8 @@ class Handover:
     def _ordered_followers(self, comm: Communicator) -> list[Follower]:
         """Returns the objects to notify of a membership change, in the same order on all ranks. Collective.
 
-        A Follower that is registered with the communicator on only some ranks is unregistered, and handles changes by
-        itself.
+        A Follower that is registered with the communicator on only some ranks is unregistered here, and must then
+        handle membership changes by itself.
         """
         own = dict(self._lineage.followers)
         shared = set(own).intersection(*comm.allgather_object(list(own)))
@@ -381,12 +394,14 @@ class Handover:
         return [*self._cursors, *unlisted, *(each for each in self._followers if each not in self._cursors)]
 
     def _transfer(self, comm: Communicator, step: int, members: list[int]) -> int:
-        """Gives newcomers the state that they still lack, and returns the step. Collective. members: the ranks that
-        have the state."""
+        """Gives newcomers the training state that they still lack, and returns the members' step. Collective.
+
+        members: the ranks that have the up-to-date state.
+        """
         random = RandomState()
         step, seed, counted = comm.broadcast_object((step, random.draw_seed(), journal().steps), root=members[0])
         image, self._stats["different_bytes"] = complete(
-            comm, self._image(comm.size, self._private_objects(comm)), members
+            comm, self._image(comm.size, self._find_rank_specific_objects(comm)), members
         )
         if image:
             self._load(image)
@@ -404,8 +419,8 @@ class _MoveAdapter(Follower):
     """
 
     def __init__(self, owner: Any, on_loss: bool) -> None:
-        self._owner, self._on_loss = owner, on_loss
+        self._owner, self._moves_on_rank_loss = owner, on_loss
 
     def prepare(self, change: Change) -> None:
-        if hasattr(self._owner, "move") and (change.is_join or self._on_loss):
+        if hasattr(self._owner, "move") and (change.is_join or self._moves_on_rank_loss):
             self._owner.move(change.comm)

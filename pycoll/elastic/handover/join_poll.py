@@ -6,7 +6,7 @@ import numpy as np
 
 
 class JoinPoll(NamedTuple):
-    """One member's report, or the maximum of all members' encoded reports.
+    """One member's step and join flags in Handover.grow(), or the result of all-reducing those of all members with max.
 
     It is encoded in 32 bytes, one cache line. So the four flags are packed in pairs into two numbers, and if the first
     flag of a pair is set, the second one is lost.

@@ -15,8 +15,8 @@ class Pieces:
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
         self._arrays = [array for array in map(bytes_of, tensors) if array.nbytes]
-        self._ends = np.cumsum([array.nbytes for array in self._arrays], dtype=np.int64)
-        self.bytes = int(self._ends[-1]) if self._arrays else 0
+        self._end_offsets = np.cumsum([array.nbytes for array in self._arrays], dtype=np.int64)
+        self.bytes = int(self._end_offsets[-1]) if self._arrays else 0
 
     def __len__(self) -> int:
         return count_of(self.bytes)
@@ -26,14 +26,14 @@ class Pieces:
         return min(BYTES, self.bytes - number * BYTES)
 
     def read(self, number: int) -> np.ndarray:
-        """Returns a piece, without a copy if it lies within one tensor."""
-        parts = self._parts(number)
+        """Returns the bytes of piece `number`, without a copy if the piece lies within one tensor."""
+        parts = self._views_of_piece(number)
         return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
     def write(self, number: int, content: np.ndarray) -> None:
-        """Overwrites a piece."""
+        """Copies `content` into the tensor memory that piece `number` covers."""
         offset = 0
-        for part in self._parts(number):
+        for part in self._views_of_piece(number):
             part[:] = content[offset : offset + part.nbytes]
             offset += part.nbytes
 
@@ -41,12 +41,14 @@ class Pieces:
         """Returns a piece's 64-bit checksum, which does not depend on the machine."""
         return _core.checksum(self.read(number))
 
-    def _parts(self, number: int) -> list[np.ndarray]:
+    def _views_of_piece(self, number: int) -> list[np.ndarray]:
         begin = number * BYTES
         end = begin + self.bytes_at(number)
-        first, last = np.searchsorted(self._ends, [begin, end - 1], "right")
+        first, last = np.searchsorted(self._end_offsets, [begin, end - 1], "right")
         parts = []
-        for array, array_end in zip(self._arrays[first : last + 1], self._ends[first : last + 1].tolist(), strict=True):
+        for array, array_end in zip(
+            self._arrays[first : last + 1], self._end_offsets[first : last + 1].tolist(), strict=True
+        ):
             array_begin = array_end - array.nbytes
             parts.append(array[max(begin - array_begin, 0) : end - array_begin])
         return parts

@@ -1,5 +1,7 @@
-"""Fetches the state from all members in parallel, and replays their later steps. A newcomer does this before it is
-admitted."""
+"""Fetches the training state from all members in parallel, and replays the optimizer steps that they took since.
+
+A joining process (newcomer) does this before it is admitted.
+"""
 
 import json
 import socket
@@ -33,9 +35,9 @@ _DTYPES = {str(each): each for each in vars(torch).values() if type(each) is tor
 
 
 class StateFetch:
-    """A newcomer's client of the StateSources at `addresses`, which are in the order of the members.
+    """A joining process's client for downloading the training state from the members' StateSource servers.
 
-    Its methods raise OSError if a member that they need is lost.
+    `addresses` are in the order of the members' ranks. Methods raise OSError if a member that they need is lost.
     """
 
     def __init__(self, addresses: Sequence[str], key: Key) -> None:
@@ -44,17 +46,17 @@ class StateFetch:
         self._connections: list[Connection] = []
 
     def image(self) -> Image:
-        """Downloads and returns the state as it was at one step."""
-        with closing(self._connect(source := self._first_source())) as first:
+        """Downloads and returns the copy of the training state that the members made at one step."""
+        with closing(self._connect(source := self._first_reachable_address())) as first:
             first.request("outline", b"", _IDLE_TIMEOUT)
             names, *shapes = json.loads(first.receive(_IDLE_TIMEOUT))
             trees = {name: first.receive(_IDLE_TIMEOUT) for name in names}
-        common, others = map(_empty, shapes)
+        common, others = map(_allocate_tensors, shapes)
         _Download(self._connect, "common", Pieces(common.values())).run(self._addresses)
         _Download(self._connect, "other", Pieces(others.values())).run([source])
         return Image(trees, common, others)
 
-    def _first_source(self) -> str:
+    def _first_reachable_address(self) -> str:
         """Returns the address of the first reachable member. Some members may only be able to make outgoing
         connections."""
         for address in self._addresses[:-1]:
@@ -108,12 +110,12 @@ class StateFetch:
 
 
 class _Download:
-    """A download of pieces that several members have. Each piece is requested from whichever member is free."""
+    """A parallel download of the training state in 1 MiB pieces, each requested from whichever member is free."""
 
     def __init__(self, connect: Callable[[str], Connection], request: str, pieces: Pieces) -> None:
         self._connect, self._request, self._pieces = connect, request, pieces
-        self._unrequested = deque(range(len(pieces)))
-        self._missing = set(self._unrequested)
+        self._unrequested_pieces = deque(range(len(pieces)))
+        self._missing_pieces = set(self._unrequested_pieces)
         self._condition = threading.Condition()
         self._active_threads = 0
         self._connections: list[Connection] = []
@@ -122,18 +124,18 @@ class _Download:
     def run(self, addresses: Sequence[str]) -> None:
         """Downloads all pieces. Raises OSError if no member is left to ask."""
         self._active_threads = len(addresses)
-        for address in addresses if self._missing else ():
-            start_thread(f"StateFetch from {address}", partial(self._work, address))
+        for address in addresses if self._missing_pieces else ():
+            start_thread(f"StateFetch from {address}", partial(self._download_from, address))
         with self._condition:  # The wait ends, since each thread times out on a silent member.
-            self._condition.wait_for(lambda: not self._missing or not self._active_threads)
-            if self._missing:
+            self._condition.wait_for(lambda: not self._missing_pieces or not self._active_threads)
+            if self._missing_pieces:
                 raise ConnectionError(f"no remaining member has the state: {self._last_error}")
             # Some may still be receiving a piece that another member has delivered.
             for connection in self._connections:
                 with suppress(OSError):
                     connection.socket.shutdown(socket.SHUT_RDWR)
 
-    def _work(self, address: str) -> None:
+    def _download_from(self, address: str) -> None:
         requested: deque[int] = deque()
         try:
             connection = self._connect(address)
@@ -145,7 +147,7 @@ class _Download:
             self._last_error = error
         finally:
             with self._condition:
-                self._unrequested += requested
+                self._unrequested_pieces += requested
                 self._active_threads -= 1
                 self._condition.notify_all()
 
@@ -167,23 +169,27 @@ class _Download:
             requested.popleft()
             hedge_delay = _HEDGE_FACTOR * (time.monotonic() - began)
             with self._condition:
-                if number in self._missing:  # Otherwise another member has delivered it, and it may be in use.
+                if number in self._missing_pieces:  # Otherwise another member has delivered it, and it may be in use.
                     self._pieces.write(number, content)
-                    self._missing.remove(number)
+                    self._missing_pieces.remove(number)
                     self._condition.notify_all()
 
     def _next_piece(self, requested: deque[int], hedge_delay: float) -> int:
-        """Returns the next piece to request, or -1 if there is none now. With a `hedge_delay` it waits that many
-        seconds for one, and then picks a piece that another member is late with."""
+        """Returns the number of the next piece to request, or -1 if there is none now.
+
+        requested: the pieces that this connection has requested and not yet received.
+        hedge_delay: if not 0, the seconds to wait for an unrequested piece. After that, it picks a piece that was
+            requested from another member and has not arrived.
+        """
         with self._condition:
             if hedge_delay:
-                self._condition.wait_for(lambda: self._unrequested or not self._missing, hedge_delay)
-            if self._unrequested:
-                return self._unrequested.popleft()
-            return min(self._missing.difference(requested), default=-1) if hedge_delay else -1
+                self._condition.wait_for(lambda: self._unrequested_pieces or not self._missing_pieces, hedge_delay)
+            if self._unrequested_pieces:
+                return self._unrequested_pieces.popleft()
+            return min(self._missing_pieces.difference(requested), default=-1) if hedge_delay else -1
 
 
-def _empty(shapes: dict[str, tuple[list[int], str]]) -> dict[str, torch.Tensor]:
+def _allocate_tensors(shapes: dict[str, tuple[list[int], str]]) -> dict[str, torch.Tensor]:
     return {name: torch.empty(shape, dtype=_DTYPES[dtype]) for name, (shape, dtype) in shapes.items()}
 
 

@@ -1,6 +1,7 @@
-"""Serves newcomers while training continues: a copy of the state at one step, and the steps since.
+"""Serves joining processes (newcomers) a copy of the training state at one step, and the optimizer steps since.
 
-Newcomers call the "state" service of each member (control/requests.py). docs/internals/wire.md describes the replies.
+Training continues meanwhile. Newcomers call the "state" service of each member (control/requests.py).
+docs/internals/wire.md describes the replies.
 """
 
 import json
@@ -27,10 +28,13 @@ Shapes = dict[str, tuple[tuple[int, ...], torch.dtype]]  # of tensors, by name
 
 @dataclass(frozen=True)
 class Image:
-    """The state of all objects at one step.
+    """The training state at one step: the state dicts of the model, the optimizer and the other objects of a Handover.
 
-    trees: each object's state, pickled without its tensors. common: the tensors that are the same on all members.
-    others: the remaining tensors. A tensor's name begins with that of its object: "model.0.weight".
+    trees: each object's state dict, pickled without its tensors.
+    common: the tensors that are known to be the same on all members.
+    others: the remaining tensors.
+
+    A tensor's name begins with the name of its object: "model.0.weight".
     """
 
     trees: dict[str, bytes]
@@ -38,7 +42,7 @@ class Image:
     others: dict[str, torch.Tensor]
 
     def outline(self) -> tuple[dict[str, bytes], Shapes, Shapes]:
-        """Returns the fields with shapes and dtypes in place of the tensors."""
+        """Returns (trees, common, others), with each tensor replaced by its shape and dtype."""
         return self.trees, shapes_of(self.common), shapes_of(self.others)
 
 
@@ -47,11 +51,14 @@ def shapes_of(tensors: dict[str, torch.Tensor]) -> Shapes:
 
 
 class StateSource:
-    """One member's server of the state. It listens at `address`, and has a thread for each newcomer.
+    """Serves one member's training state to joining processes. It listens at `address`, with a thread per connection.
 
-    image: the state, which is copied. optimizer: the only one that changes the common tensors, if there is one. steps:
-    that optimizer's log. members: the member numbers of all ranks that serve this state. join_server: supplies the host
-    and the key.
+    image: the state to serve, which is copied.
+    optimizer: if given, nothing else changes the tensors in `image.common`, so they can be copied in the background
+        until its next step.
+    steps: the log of the optimizer's later steps, if joining processes can replay them.
+    members: the member numbers of all ranks that serve this state.
+    join_server: supplies the host to listen on, and the job's key.
     """
 
     def __init__(
@@ -63,26 +70,26 @@ class StateSource:
         join_server: JoinServer,
         timeout: float,
     ) -> None:
-        self.members, self._steps, self._outline = members, steps, image.outline()
+        self.members, self._step_log, self._outline = members, steps, image.outline()
         self._timeout = timeout
-        self._common: BackgroundCopy | Pieces
+        self._common_pieces: BackgroundCopy | Pieces
         if optimizer and BackgroundCopy.takes(image.common.values()):
-            self._common = BackgroundCopy(image.common.values(), optimizer)
+            self._common_pieces = BackgroundCopy(image.common.values(), optimizer)
         else:
-            self._common = Pieces(Staging().copy(image.common).values())
-        self._others = Pieces(Staging().copy(image.others).values())
+            self._common_pieces = Pieces(Staging().copy(image.common).values())
+        self._other_pieces = Pieces(Staging().copy(image.others).values())
         self._connections: list[Connection] = []
         self._closed = False
         self._listener = Listener(join_server.new_place(), "state", join_server.key, self._on_connection)
         self.address = join_server.addresses_of(self._listener)
 
     def close(self) -> None:
-        """Ends all connections, and forgets the state."""
+        """Closes the listener and all connections, stops any background copying, and discards the step log."""
         self._closed = True
-        if self._steps is not None:
-            self._steps.close()
-        if isinstance(self._common, BackgroundCopy):
-            self._common.close()
+        if self._step_log is not None:
+            self._step_log.close()
+        if isinstance(self._common_pieces, BackgroundCopy):
+            self._common_pieces.close()
         self._listener.close()
         for connection in self._connections:
             with suppress(OSError):
@@ -113,10 +120,12 @@ class StateSource:
             for message in (json.dumps([list(trees), *shapes], default=str).encode(), *trees.values()):
                 connection.send(message, self._timeout)
         elif request != "step":
-            connection.send((self._common if request == "common" else self._others).read(number).data, self._timeout)
-        elif self._steps is None:
+            connection.send(
+                (self._common_pieces if request == "common" else self._other_pieces).read(number).data, self._timeout
+            )
+        elif self._step_log is None:
             raise LookupError("there is no step log")
-        elif step := self._steps.step(number):
+        elif step := self._step_log.step(number):
             connection.send(json.dumps([step.has, [part.nbytes for part in step.share]]).encode(), self._timeout)
             connection.send(pickle.dumps(step.options), self._timeout)
             for part in step.share:

@@ -16,10 +16,11 @@ from .pieces import bytes_of
 
 @dataclass(frozen=True)
 class Step:
-    """One logged step.
+    """One logged optimizer step.
 
-    options: those of each parameter group. has: whether each parameter had a gradient. share: this rank's part of all
-    gradients, each packed by pack().
+    options: each parameter group's options, such as its learning rate.
+    has: for each parameter, whether it had a gradient.
+    share: this rank's slices of the gradients (see share_of), each encoded by pack().
     """
 
     options: list[dict[str, Any]]
@@ -28,7 +29,7 @@ class Step:
 
 
 class StepLog:
-    """Logs the steps of an optimizer whose gradients are the same on `ranks` ranks. Each rank keeps its share of them.
+    """Logs the steps of an optimizer whose gradients are the same on `ranks` ranks. Each rank logs 1/ranks of them.
 
     most_bytes: the limit of the log's size. The log is discarded if it would exceed that, or if a step has a closure.
     """
@@ -37,7 +38,7 @@ class StepLog:
         self._rank, self._ranks, self._bytes_left = rank, ranks, most_bytes
         self._steps: list[Step] | None = []
         self._lock = threading.Lock()
-        self._handle = optimizer.register_step_pre_hook(self._record_step)
+        self._step_hook = optimizer.register_step_pre_hook(self._record_step)
 
     def step(self, number: int) -> Step | None:
         """Returns step `number`, or None if it has not been taken yet. Raises LookupError if the log was discarded."""
@@ -49,7 +50,7 @@ class StepLog:
     def close(self) -> None:
         """Discards the log and removes the hook. It must not be called during a step, when torch iterates over its
         hooks."""
-        self._handle.remove()
+        self._step_hook.remove()
         self._discard()
 
     def _discard(self) -> None:
@@ -109,7 +110,10 @@ def _sparse_entry_dtype(words: np.ndarray) -> np.dtype:
 
 
 def share_of(tensors: Sequence[torch.Tensor], rank: int, ranks: int) -> list[torch.Tensor]:
-    """Returns views of this rank's part of the tensors' elements. The ranks' parts differ by at most one element."""
+    """Splits the concatenated `tensors` evenly over `ranks` ranks, and returns `rank`'s part as flat slices.
+
+    The sizes of the ranks' parts differ by at most one element.
+    """
     own_range = by_index(sum(tensor.numel() for tensor in tensors), ranks)[rank]
     offset, parts = 0, []
     for tensor in tensors:

@@ -17,7 +17,8 @@ LATE = 3.0  # A latency is reported if it exceeds this many times the median.
 class OddLink(NamedTuple):
     """A link or a rank whose measurements are outliers.
 
-    sentence: the message that names it, with the figures. pairs: the pairs of ranks between which it was measured.
+    sentence: the message that names the link or rank, with the measured figures.
+    pairs: the pairs of ranks whose links gave those figures.
     """
 
     sentence: str
@@ -27,9 +28,13 @@ class OddLink(NamedTuple):
 def degraded_links(
     before: Collection[Link], now: Collection[Link], factor: float, name: Callable[[int], str]
 ) -> list[str]:
-    """Returns a sentence for each link that has less than `factor` of its earlier bandwidth, or a much higher latency.
+    """Returns a message for each link that has less than `factor` of its earlier bandwidth.
 
-    before, now: measurements of the same links. A rank whose links are all slow in one direction gets one sentence.
+    A rank whose links are all slow in one direction gets a single message. If no link has lost bandwidth, the first
+    link with a much higher latency is reported.
+
+    before, now: measurements of the same links.
+    name: returns the name of a rank, or of its host.
     """
     old, new = rates_of(before), rates_of(now)
     slow = {direction for direction, rate in new.items() if rate < factor * old[direction]}
@@ -52,12 +57,12 @@ def degraded_links(
 
 
 def rates_of(links: Collection[Link]) -> dict[Pair, float]:
-    """Returns the bytes per second from a to b by (a, b), for both directions of each link."""
+    """Returns {(sender, receiver): bytes per second}, for both directions of each link."""
     return {(link.a, link.b): link.there for link in links} | {(link.b, link.a): link.back for link in links}
 
 
 def odd_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """Returns the slow_links(), and the other links whose latency is far above the median."""
+    """Returns the result of slow_links(), plus any other ranks and links whose latency is far above the median."""
     found = slow_links(links, factor, name)
     known = frozenset(chain.from_iterable(each.pairs for each in found))
     inverse_latencies = {(link.a, link.b): 1 / max(link.latency, SHORT) for link in links}
@@ -76,9 +81,10 @@ def odd_links(links: Collection[Link], factor: float, name: Callable[[int], str]
 
 
 def slow_links(links: Collection[Link], factor: float, name: Callable[[int], str]) -> list[OddLink]:
-    """Finds slow senders and receivers, and then the directions of other links that are slow.
+    """Returns the ranks that send or receive slowly, followed by the slow directions of the remaining links.
 
-    Slow means less than `factor` of the others' rate. name: returns the name of a rank, or of its host.
+    factor: a bandwidth is slow if it is below this fraction of that of the other ranks or links.
+    name: returns the name of a rank, or of its host.
     """
     found, rates = [], rates_of(links)
     # A rank is rated by its best link, so one slow link does not blame a rank, and a slow rank does not blame its
@@ -110,11 +116,12 @@ def _best_by_end(speeds: Mapping[Pair, float], end: int) -> dict[int, float]:
 def _slow_ends(
     ends: Mapping[int, float], opposite: Mapping[int, float], factor: float
 ) -> dict[int, tuple[float, float]]:
-    """Returns the slow senders, or the slow receivers, each with its rate and the reference rate of the other ranks.
+    """Returns {rank: (its rate, the other ranks' reference rate)} for the slow senders, or for the slow receivers.
 
-    ends, opposite: each rank's best rate as a sender and as a receiver, or the reverse. A link is as slow as its slower
-    end, so a sender is slow only if the other ranks receive faster from another sender. A quarter of them must do so.
-    This finds slow hosts even if they are the majority, yet one fast pair does not make all others count as slow.
+    To find senders, `ends` has each rank's best sending rate and `opposite` its best receiving rate; to find receivers,
+    swap them. A link is as slow as its slower end, so a sender is slow only if at least a quarter of the other ranks
+    receive faster from another sender. This finds slow hosts even if they are the majority, yet one fast pair does not
+    make all other ranks count as slow.
     """
     if len(ends) < 3:  # One link cannot be told from its ends.
         return {}

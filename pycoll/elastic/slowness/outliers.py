@@ -1,4 +1,4 @@
-"""Detects outliers among measurements: they are far from the median both in MADs and by a given factor."""
+"""Detects outliers: measurements far from the median, both in median absolute deviations and by a given factor."""
 
 import statistics
 from collections.abc import Collection
@@ -28,8 +28,11 @@ class Usual:
 
 
 def usual_speed(speeds: Collection[float]) -> Usual:
-    """Returns the median and spread of speeds. It takes the high median, so that the slower of two ranks is an outlier,
-    and so is a slow half."""
+    """Returns the median and spread of speeds.
+
+    For an even count it takes the higher middle value, so that the slower of two ranks, or a slow half of all ranks,
+    can count as outliers.
+    """
     return _with_spread(statistics.median_high(speeds), speeds)
 
 

@@ -23,8 +23,9 @@ HISTORY, MIN_HISTORY = 50, 5  # earlier windows that the time of communication i
 class Window(NamedTuple):
     """One rank's seconds per step over a window of steps.
 
-    busy, mad: the median and the median absolute deviation of the time that it worked by itself. waiting: the mean time
-    that it waited for other ranks and for data in transit.
+    busy: the median time that the rank worked without waiting.
+    mad: the median absolute deviation of that time.
+    waiting: the mean time that it waited for other ranks and for data in transit.
     """
 
     busy: float
@@ -35,7 +36,9 @@ class Window(NamedTuple):
 class Slowness(NamedTuple):
     """A slowdown or a recovery, as passed to the callback of a SlownessWatch.
 
-    rank: the rank concerned, or None for links. slow: False for a recovery. evidence: a sentence with the figures.
+    rank: the rank concerned, or None for links.
+    slow: False for a recovery.
+    evidence: a sentence with the measured figures.
     """
 
     rank: int | None
@@ -51,39 +54,43 @@ class Verdict:
 
     def __init__(self) -> None:
         self.slow = False
-        self._windows, self._seconds = 0, 0.0
+        self._contrary_windows, self._contrary_seconds = 0, 0.0
 
     def changes(self, slow: bool, seconds: float) -> bool:
         """Adds the result of a window that lasted `seconds`, and returns whether the verdict has flipped."""
         if slow == self.slow:
-            self._windows, self._seconds = 0, 0.0
+            self._contrary_windows, self._contrary_seconds = 0, 0.0
             return False
-        self._windows, self._seconds = self._windows + 1, self._seconds + seconds
-        if self._windows < WINDOWS or self._seconds < SECONDS:
+        self._contrary_windows, self._contrary_seconds = self._contrary_windows + 1, self._contrary_seconds + seconds
+        if self._contrary_windows < WINDOWS or self._contrary_seconds < SECONDS:
             return False
-        self.slow, self._windows, self._seconds = slow, 0, 0.0
+        self.slow, self._contrary_windows, self._contrary_seconds = slow, 0, 0.0
         return True
 
 
 class SlowRanks:
-    """Compares the ranks after each window. steps: the length of a window. names: the ranks' names, for messages."""
+    """Detects stragglers by comparing the ranks' busy times after each window of training steps.
+
+    names: the ranks' names, for messages.
+    steps: the number of steps in a window.
+    """
 
     def __init__(self, names: Sequence[str], steps: int) -> None:
-        self._names, self._steps = names, steps
+        self._names, self._steps_per_window = names, steps
         self._verdicts = [Verdict() for _ in names]
 
     def compare(self, windows: Sequence[Window]) -> list[Slowness]:
         """Returns the ranks that have become slow or have recovered. windows: one for each rank, in order."""
         across_ranks = usual_seconds([window.busy for window in windows])
         # The standard error of the median of n normally distributed steps is 1.86/sqrt(n) times their MAD.
-        standard_error = 1.86 / math.sqrt(self._steps) * statistics.median(window.mad for window in windows)
+        standard_error = 1.86 / math.sqrt(self._steps_per_window) * statistics.median(window.mad for window in windows)
         usual = Usual(across_ranks.middle, max(across_ranks.spread, standard_error))
         step = max(window.busy + window.waiting for window in windows)
         found = []
         for rank, (window, verdict) in enumerate(zip(windows, self._verdicts, strict=True)):
             matters = window.busy - usual.middle > MIN_EXCESS * step
             slow = matters and usual.is_above(window.busy, RECOVERED if verdict.slow else SLOW)
-            if verdict.changes(slow, step * self._steps):
+            if verdict.changes(slow, step * self._steps_per_window):
                 found.append(Slowness(rank, slow, self._describe_change(rank, windows, usual)))
         return found
 
@@ -102,10 +109,10 @@ class SlowRanks:
 
 
 class SlowLinks:
-    """Compares the time of communication with that in earlier windows."""
+    """Detects slow communication by comparing its time in each window of `steps` steps with earlier windows."""
 
     def __init__(self, steps: int) -> None:
-        self._steps = steps
+        self._steps_per_window = steps
         self._history: deque[float] = deque(maxlen=HISTORY)
         self._verdict = Verdict()
 
@@ -122,7 +129,7 @@ class SlowLinks:
         slow = matters and usual.is_above(taken, RECOVERED_LINKS if self._verdict.slow else SLOW_LINKS)
         if not slow:  # Otherwise slow links would become the baseline.
             self._history.append(taken)
-        if not self._verdict.changes(slow, step * self._steps):
+        if not self._verdict.changes(slow, step * self._steps_per_window):
             return None
         evidence = f"{_ms(taken)} per step, the median before was {_ms(usual.middle)} (MAD {_ms(usual.spread)})"
         return Slowness(None, slow, f"communication {'has become slow' if slow else 'has recovered'}: {evidence}")

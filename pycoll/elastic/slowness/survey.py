@@ -1,4 +1,4 @@
-"""Measures all links for `pycoll check` and the doctor, and measures outliers again."""
+"""Measures all links between ranks for `pycoll check` and the doctor, and repeats the measurements of outliers."""
 
 import math
 from collections.abc import Callable, Collection
@@ -11,7 +11,7 @@ from .odd_links import SHORT, OddLink
 REPEATS = 4  # over outliers; the best result counts, since others may use the machine or the network too
 # The time of a pass over all links is divided among its rounds, but a round never gets less than the minimum.
 _MIN_ROUND_SECONDS, _MAX_PASS_SECONDS = 0.02, 10.0
-_DIRECTION_SECONDS = 15.0  # at most. Over a round trip of 300 ms, TCP needs several seconds to show a rate.
+_MAX_SECONDS_PER_DIRECTION = 15.0  # at most. Over a round trip of 300 ms, TCP needs several seconds to show a rate.
 _TOLERANCE = 0.1  # Two measurements that differ by less show the link itself, and not other traffic.
 
 Judge = Callable[[Collection[Link]], list[OddLink]]
@@ -20,8 +20,12 @@ Judge = Callable[[Collection[Link]], list[OddLink]]
 def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: Judge) -> tuple[list[Link], list[str]]:
     """Measures all links, and returns each link's best measurements and a message for each outlier. Collective.
 
-    The result is the same on all ranks. Outliers are measured again, for longer, until a result repeats. seconds: the
-    approximate time of the first round.
+    The result is the same on all ranks. Outliers are measured again, for longer, until two measurements agree, in at
+    most REPEATS passes.
+
+    rounds: for each round, the pairs of ranks that are measured at the same time.
+    seconds: the approximate time of a round in the first pass.
+    judge: returns the outliers among the links.
     """
     best: dict[Pair, Link] = {}
     repeated: set[Pair] = set()
@@ -29,7 +33,7 @@ def survey(comm: Communicator, rounds: list[list[Pair]], seconds: float, judge: 
     for attempt in range(REPEATS):
         effort = Effort(
             min(seconds * 2**attempt, max(_MIN_ROUND_SECONDS, _MAX_PASS_SECONDS / max(1, len(left)))),
-            _DIRECTION_SECONDS,
+            _MAX_SECONDS_PER_DIRECTION,
         )
         for link in measure(comm, left, effort):
             pair = link.a, link.b

@@ -22,7 +22,7 @@ from .odd_links import degraded_links
 from .slow_ranks import SlowLinks, Slowness, SlowRanks, Window
 
 SLOW = 0.7  # A link has degraded if it has less than this fraction of its initial bandwidth.
-_LEAST_BUSY = 1e-6  # seconds; the blocking calls of several threads may add up to more than the step
+_MIN_BUSY_SECONDS = 1e-6  # seconds; the blocking calls of several threads may add up to more than the step
 SURVEY_SECONDS = 1.0  # approximate time for measuring all links between hosts
 
 
@@ -77,19 +77,19 @@ class SlownessWatch:
     ) -> None:
         comm = init() if comm is None else comm
         with agreement(comm, "SlownessWatch") as facts:
-            facts["window"] = self._steps = check_whole("SlownessWatch", "window", window, 3)
+            facts["window"] = self._steps_per_window = check_whole("SlownessWatch", "window", window, 3)
             facts["on_slow"] = check_name("SlownessWatch", "on_slow", on_slow, ["warn", "evict"])
             parameters = [] if optimizer is None else _watched_parameters(optimizer)
             # The optimizer, if it survives lost ranks: the watch then follows its communicator.
-            self._continuing = optimizer if _survives_lost_ranks(optimizer) else None
-            if on_slow == "evict" and not self._continuing:
+            self._fault_tolerant_optimizer = optimizer if _survives_lost_ranks(optimizer) else None
+            if on_slow == "evict" and not self._fault_tolerant_optimizer:
                 raise InvalidArgument(
                     "SlownessWatch: on_slow is 'evict', wanted an optimizer with on_failure=\"continue\""
                 )
-        self._evicts, self._callback = on_slow == "evict", callback
+        self._evicts_slow_ranks, self._callback = on_slow == "evict", callback
         self._reset_for(comm.dup())
         self._busy: list[float] = []  # seconds, by step of this window
-        self._waits: list[float] = []
+        self._waited_seconds_by_step: list[float] = []
         self._waited_seconds = 0.0  # in this step
         self._step_began_at: float | None = None  # of this step; None before the first one
         self._last_gradient_at: float | None = None  # when the last gradient came
@@ -104,32 +104,35 @@ class SlownessWatch:
         self._comm, self._members = comm, comm.members
         self._hosts = comm.hosts
         names = [f"rank {comm.world_rank(rank)} on host {host}" for rank, host in enumerate(self._hosts)]
-        self._ranks, self._links = SlowRanks(names, self._steps), SlowLinks(self._steps)
+        self._rank_detector, self._link_detector = (
+            SlowRanks(names, self._steps_per_window),
+            SlowLinks(self._steps_per_window),
+        )
         firsts = [rank for rank, host in enumerate(self._hosts) if host not in self._hosts[:rank]]
-        self._rounds = list(tournament(firsts))  # none on a single host
-        self._baseline_links = self._measure()
+        self._probe_rounds = list(tournament(firsts))  # none on a single host
+        self._baseline_links = self._measure_links()
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Context manager for calls in which this rank waits for others. Their time does not count as busy time."""
-        self._waited_seconds += self._new_blocked_seconds()
+        self._waited_seconds += self._take_blocked_seconds()
         begin = time.perf_counter()
         try:
             yield
         finally:
             self._waited_seconds += time.perf_counter() - begin
-            self._new_blocked_seconds()
+            self._take_blocked_seconds()
 
     def step(self) -> None:
         """Ends a step of this rank. Collective at the end of a window. Called by the optimizer, if there is one."""
-        self._waited_seconds += self._new_blocked_seconds()
+        self._waited_seconds += self._take_blocked_seconds()
         now = time.perf_counter()
         if self._step_began_at is not None:  # The time before the first call is not a step.
-            self._busy.append(max(now - self._step_began_at - self._waited_seconds, _LEAST_BUSY))
-            self._waits.append(self._waited_seconds)
-        if len(self._busy) == self._steps or self._has_newcomers():
+            self._busy.append(max(now - self._step_began_at - self._waited_seconds, _MIN_BUSY_SECONDS))
+            self._waited_seconds_by_step.append(self._waited_seconds)
+        if len(self._busy) == self._steps_per_window or self._has_newcomers():
             self._compare_or_regroup()
-            self._new_blocked_seconds()
+            self._take_blocked_seconds()
             now = time.perf_counter()
         self._step_began_at, self._waited_seconds = now, 0.0
 
@@ -142,7 +145,7 @@ class SlownessWatch:
 
     # Inside.
 
-    def _new_blocked_seconds(self) -> float:
+    def _take_blocked_seconds(self) -> float:
         """Returns the seconds that this rank was blocked in pycoll's operations since the last call."""
         before, self._blocked_ns = self._blocked_ns, self._journal.sums()["exposed"]
         return (self._blocked_ns - before) / 1e9
@@ -150,7 +153,7 @@ class SlownessWatch:
     def _on_gradient(self, parameter: Any) -> None:
         if self._first_parameter is None or parameter is self._first_parameter:  # A backward pass begins.
             self._first_parameter = parameter
-            self._waited_seconds += self._new_blocked_seconds()
+            self._waited_seconds += self._take_blocked_seconds()
         self._last_gradient_at = time.perf_counter()
 
     def _on_step(self, *_: object) -> None:
@@ -159,12 +162,15 @@ class SlownessWatch:
         if self._last_gradient_at is not None:
             self._waited_seconds += time.perf_counter() - self._last_gradient_at
             self._last_gradient_at = self._first_parameter = None
-            self._new_blocked_seconds()
+            self._take_blocked_seconds()
         self.step()
 
     def _has_newcomers(self) -> bool:
-        """Whether ranks have joined. Their windows are not aligned with the others', so all ranks start a new one."""
-        comm = follower_of(self._continuing).comm() if self._continuing else self._comm
+        """Whether ranks have joined since the watch last switched communicators.
+
+        A new rank's window of steps is not aligned with those of the older ranks, so all ranks then start a new window.
+        """
+        comm = follower_of(self._fault_tolerant_optimizer).comm() if self._fault_tolerant_optimizer else self._comm
         return not set(comm.members) <= set(self._members)
 
     def _compare_or_regroup(self) -> None:
@@ -172,11 +178,11 @@ class SlownessWatch:
 
         The optimizer ensures that all ranks have the same communicator at this point.
         """
-        if not self._continuing:
+        if not self._fault_tolerant_optimizer:
             self._compare()
             return
         try:
-            comm, newcomers = follower_of(self._continuing).comm(), self._has_newcomers()
+            comm, newcomers = follower_of(self._fault_tolerant_optimizer).comm(), self._has_newcomers()
             if comm.members != self._members:
                 self._comm.close()
                 own = comm.dup()
@@ -187,14 +193,14 @@ class SlownessWatch:
         except LOSSES as loss:  # The optimizer will detect the loss in its next step.
             log.info("SlownessWatch: %s", loss)
         self._busy.clear()
-        self._waits.clear()
+        self._waited_seconds_by_step.clear()
 
     def _compare(self) -> None:
         busy = statistics.median(self._busy)
         mad = statistics.median(abs(seconds - busy) for seconds in self._busy)
-        own_window = np.array([busy, mad, statistics.fmean(self._waits)])
+        own_window = np.array([busy, mad, statistics.fmean(self._waited_seconds_by_step)])
         self._busy.clear()
-        self._waits.clear()
+        self._waited_seconds_by_step.clear()
         if self._comm.size == 1:
             return
         windows = [Window(*row) for row in self._comm.allgather(own_window).reshape(-1, 3).tolist()]
@@ -203,11 +209,12 @@ class SlownessWatch:
                 "SlownessWatch: no rank has reported its waiting time: pass the optimizer, or wrap the collectives "
                 "in `with watch.waiting():`"
             )
-        changed = self._ranks.compare(windows)
-        if self._rounds and (links := self._links.compare(windows)):
+        changed = self._rank_detector.compare(windows)
+        if self._probe_rounds and (links := self._link_detector.compare(windows)):
             blamed = self._find_degraded_links() if links.slow else []
             if links.slow and not blamed:
-                self._links = SlowLinks(self._steps)  # The current time of communication becomes the baseline.
+                # The current time of communication becomes the baseline.
+                self._link_detector = SlowLinks(self._steps_per_window)
             else:
                 changed.append(links._replace(evidence="; ".join([links.evidence, *blamed])))
         for each in changed:
@@ -215,9 +222,9 @@ class SlownessWatch:
                 log.warning("%s", each.evidence)
             if self._callback:
                 self._callback(each)
-            if self._evicts and each.slow and each.rank == self._comm.rank:
+            if self._evicts_slow_ranks and each.slow and each.rank == self._comm.rank:
                 eviction = Error(f"SlownessWatch: this rank was evicted because {each.evidence}")
-                announce(follower_of(self._continuing).comm(), eviction)
+                announce(follower_of(self._fault_tolerant_optimizer).comm(), eviction)
                 raise eviction
 
     def _find_degraded_links(self) -> list[str]:
@@ -228,16 +235,18 @@ class SlownessWatch:
         found: list[str] = []
         best: list[Link] = []
         for _ in range(2):  # the better one counts, since others may use the network, too
-            now = self._measure()
+            now = self._measure_links()
             best = [old.best(new) for old, new in zip(best or now, now, strict=True)]
             found = degraded_links(self._baseline_links, best, SLOW, lambda rank: f"host {self._hosts[rank]}")
             if not found:
                 break
         return found
 
-    def _measure(self) -> list[Link]:
+    def _measure_links(self) -> list[Link]:
         return measure(
-            self._comm, self._rounds, Effort(min(0.1, SURVEY_SECONDS / max(1, len(self._rounds))), limit=0.5)
+            self._comm,
+            self._probe_rounds,
+            Effort(min(0.1, SURVEY_SECONDS / max(1, len(self._probe_rounds))), limit=0.5),
         )
 
 

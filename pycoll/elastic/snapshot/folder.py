@@ -22,9 +22,9 @@ from .manifest import MANIFEST, Manifest, NewerSnapshot
 
 UNFINISHED = ".unfinished"  # suffix of a snapshot that is being written or removed
 NOT_FINITE = "not-finite"  # an empty file in a snapshot whose weights have NaN or infinity
-_LOCK = ".lock"  # a file in an unfinished snapshot, locked by the process that writes or removes it
+_LOCK_FILE = ".lock"  # a file in an unfinished snapshot, locked by the process that writes or removes it
 _ABANDONED_SECONDS = 24 * 3600  # without a change, on a file system that has no locks
-_NAME = re.compile(r"\d{6,}-step-\d+")
+_SNAPSHOT_NAME = re.compile(r"\d{6,}-step-\d+")
 
 
 def snapshots_in(folder: Path) -> dict[str, Path]:
@@ -35,7 +35,7 @@ def snapshots_in(folder: Path) -> dict[str, Path]:
     except FileNotFoundError:
         return {}
     found = {name.removesuffix(UNFINISHED): folder / name for name in names}
-    return {name: found[name] for name in sorted(filter(_NAME.fullmatch, found), key=number_of)}
+    return {name: found[name] for name in sorted(filter(_SNAPSHOT_NAME.fullmatch, found), key=number_of)}
 
 
 def complete_in(folder: Path) -> list[str]:
@@ -51,14 +51,15 @@ def not_finite_in(folder: Path) -> list[str]:
 class Folder:
     """A folder that snapshots are written to. Construction is collective, and finds out which ranks share the folder.
 
-    The lowest of these ranks leads: it alone creates, renames and removes snapshots. Each writes its own files.
+    The lowest rank that shares the folder is its leader, and alone creates, renames and removes snapshots. Every rank
+    writes its own files.
 
     Args:
         comm: all ranks.
         path: the folder, on this rank's machine. It is created if its parent exists.
-        keep: how many of a run's newest snapshots are kept, and how many of the newest good ones.
-        private: the folder must be this user's, and others cannot look into it.
-        keys: those of the training. A snapshot that they do not open is never removed.
+        keep: how many of a run's newest snapshots are kept, and how many of the newest that training can resume from.
+        private: whether the folder must belong to this user, and is created without access for other users.
+        keys: the training's encryption keys. A snapshot that they cannot decrypt is never removed.
 
     Raises:
         InvalidArgument: the folder cannot be written on some rank; on all ranks.
@@ -69,7 +70,7 @@ class Folder:
     ) -> None:
         self.path, self._keep, self.keys = path, keep, keys or Keys("Snapshot")
         self._lock: IO[bytes] | None = None  # of the snapshot that this rank has begun
-        self._foreign: set[str] = set()  # snapshots that have been named in a warning
+        self._warned_snapshots: set[str] = set()  # snapshots that have been named in a warning
         token = comm.broadcast_object(os.urandom(8).hex())
         marker = path / f".rank{comm.rank}-{token}"
         with agreement(comm, "Snapshot"):
@@ -89,7 +90,7 @@ class Folder:
         marker.unlink(missing_ok=True)
 
     def unfinished(self, name: str) -> Path:
-        """Returns the path at which a snapshot is written."""
+        """Returns the temporary path of the snapshot `name`, which it has while it is being written or removed."""
         return self.path / (name + UNFINISHED)
 
     def begin(self, name: str) -> None:
@@ -109,7 +110,7 @@ class Folder:
         """Gives the snapshot its final name and syncs it to disk. It is then complete, even after a crash."""
         sync(self.unfinished(name))
         self.unfinished(name).rename(self.path / name)
-        (self.path / name / _LOCK).unlink(missing_ok=True)
+        (self.path / name / _LOCK_FILE).unlink(missing_ok=True)
         sync(self.path)
 
     def discard(self, name: str) -> None:
@@ -129,20 +130,25 @@ class Folder:
                 fcntl.flock(lock, fcntl.LOCK_UN)
 
     def remove_old(self, own: set[str], bad: set[str]) -> None:
-        """Removes all but the newest of a run's `own` snapshots, each of which is complete on some node.
+        """Removes a run's old snapshots, keeping the `keep` newest, and also the `keep` newest that are not in `bad`.
 
-        bad: the snapshots that training cannot resume from. They displace none of the others.
+        own: the names of the run's snapshots, each of which is complete on some node.
+        bad: the snapshots that training cannot resume from.
         """
         kept = [name for names in (own, own - bad) for name in sorted(names, key=number_of)[-self._keep :]]
         for name, path in snapshots_in(self.path).items():
-            if name in own and name not in kept and not self._is_foreign(path):
+            if name in own and name not in kept and not self._needs_other_release_or_key(path):
                 self._remove(name, path)
 
     def remove_all_but(self, kept: Collection[str], newest: int) -> None:
         """Removes the snapshots that are not in `kept`. Complete ones with a number above `newest` stay: they have
         appeared since `kept` was chosen."""
         for name, path in snapshots_in(self.path).items():
-            if name not in kept and (path.name != name or number_of(name) <= newest) and not self._is_foreign(path):
+            if (
+                name not in kept
+                and (path.name != name or number_of(name) <= newest)
+                and not self._needs_other_release_or_key(path)
+            ):
                 self._remove(name, path)
 
     def _remove(self, name: str, path: Path) -> None:
@@ -155,14 +161,14 @@ class Folder:
                 with lock:
                     shutil.rmtree(path, ignore_errors=True)
 
-    def _is_foreign(self, path: Path) -> bool:
+    def _needs_other_release_or_key(self, path: Path) -> bool:
         """Returns whether a snapshot is intact but unreadable here, since it has a newer format or another key."""
         try:
             Manifest.parse(path / MANIFEST).authenticate(path / MANIFEST, self.keys)
         except (NewerSnapshot, WrongKey) as error:
-            if path.name not in self._foreign:
+            if path.name not in self._warned_snapshots:
                 log.warning("%s; it is kept", error)
-            self._foreign.add(path.name)
+            self._warned_snapshots.add(path.name)
             return True
         except InvalidArgument:
             pass
@@ -175,10 +181,10 @@ def _take_lock(folder: Path, is_new: bool) -> IO[bytes] | None:
     On a file system without locks, a folder counts as abandoned once it has been unchanged for _ABANDONED_SECONDS.
     """
     changed = folder.stat().st_mtime
-    lock = (folder / _LOCK).open("ab")
+    lock = (folder / _LOCK_FILE).open("ab")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        taken = os.path.samestat(os.fstat(lock.fileno()), (folder / _LOCK).stat())
+        taken = os.path.samestat(os.fstat(lock.fileno()), (folder / _LOCK_FILE).stat())
     except BlockingIOError, FileNotFoundError:
         taken = False
     except OSError:
@@ -203,7 +209,10 @@ def step_of(name: str) -> int:
 
 
 def put(path: Path, content: bytes, like: os.stat_result | None = None) -> None:
-    """Writes a file atomically and syncs it. like: supplies its mode, and its owner if that is permitted."""
+    """Writes a file atomically and syncs it to disk.
+
+    like: the stat() of a file whose mode the new file gets, and whose owner too if that is permitted.
+    """
     draft = path.with_name(path.name + ".draft")
     with draft.open("wb") as stream:
         if like:
@@ -230,13 +239,13 @@ def all_or_none(comm: Communicator, action: str, path: Path) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        cause, sentence = error, f"rank {comm.rank} could not {action} {path}: {_reason(error)}"
+        cause, sentence = error, f"rank {comm.rank} could not {action} {path}: {_failure_reason(error)}"
     refused = [each for each in comm.allgather_object(sentence) if each]
     if refused:
         raise Refusal(refused[0]) from cause
 
 
-def _reason(error: BaseException) -> str:
+def _failure_reason(error: BaseException) -> str:
     """Returns the message of the underlying OSError, which torch may have wrapped, or else describes the error."""
     cause: BaseException | None = error
     while cause:

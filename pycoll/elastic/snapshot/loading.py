@@ -32,13 +32,13 @@ class Files(ExitStack):
     def __init__(self) -> None:
         super().__init__()
         self.paths: dict[str, Path] = {}
-        self._held: dict[str, IO[bytes]] = {}
+        self._open_streams: dict[str, IO[bytes]] = {}
 
     def add(self, path: Path) -> None:
-        """Adds a file, replacing any other of the same name. Raises OSError."""
-        self._held.pop(path.name, None)
-        if len(self._held) < _MAX_OPEN_FILES:
-            self._held[path.name] = self.enter_context(path.open("rb"))
+        """Adds a file, replacing any other of the same name. Raises OSError if it is missing or cannot be opened."""
+        self._open_streams.pop(path.name, None)
+        if len(self._open_streams) < _MAX_OPEN_FILES:
+            self._open_streams[path.name] = self.enter_context(path.open("rb"))
         else:
             path.stat()
         self.paths[path.name] = path
@@ -46,9 +46,9 @@ class Files(ExitStack):
     @contextmanager
     def open(self, name: str) -> Iterator[IO[bytes]]:
         """Yields the file `name` as a stream, positioned at its start."""
-        if name in self._held:
-            self._held[name].seek(0)
-            yield self._held[name]
+        if name in self._open_streams:
+            self._open_streams[name].seek(0)
+            yield self._open_streams[name]
         else:
             with self.paths[name].open("rb") as stream:
                 yield stream
@@ -68,14 +68,16 @@ class Found(Files):
 
     @contextmanager
     def content(self, name: str) -> Iterator[IO[bytes]]:
-        """Yields a file's decrypted stream. Each read is authenticated, since the file may have changed after its
-        check."""
+        """Yields the file `name` as a stream, which decrypts it if the snapshot is encrypted.
+
+        Decryption authenticates each read, since the file may have changed after its checksum was verified.
+        """
         with self.open(name) as stream:
             yield cast(IO[bytes], EncryptedReader("Snapshot", stream, self.data_key, name)) if self.data_key else stream
 
 
 class NoneIntact(Error):
-    """There are snapshots, but each lacks a file."""
+    """There are snapshots, but each has a missing or damaged file."""
 
 
 def recover(
@@ -83,9 +85,12 @@ def recover(
 ) -> Found | None:
     """Opens the newest complete snapshot whose files all exist somewhere; None if there is no snapshot. Collective.
 
-    One whose weights are not finite is taken only if no other one loads. The caller closes the result.
-    passed_over: gets the names of those that are damaged. Unless `is_quiet`, they are named in a warning too.
-    run: the id of the caller's run. If that run has snapshots here, those of other runs are ignored.
+    A snapshot whose weights are not finite is chosen only if no other one loads. The caller closes the result.
+
+    disk: the snapshot directory.
+    passed_over: the names of the damaged snapshots that were skipped are added to this set.
+    is_quiet: whether to omit the warnings about skipped snapshots.
+    run: the id of the caller's training run. If that run has snapshots here, those of other runs are ignored.
 
     Raises:
         NoneIntact: there are snapshots, but all are damaged.
@@ -99,7 +104,7 @@ def recover(
     while name := next((name for name in sorted(names, key=diverged.__contains__) if name not in damaged), None):
         with ExitStack() as failing:
             found = failing.enter_context(Found(keys))
-            if not (reason := _open(comm, disk, memory_of(disk), name, found)):
+            if not (reason := _open_snapshot(comm, disk, memory_of(disk), name, found)):
                 failing.pop_all()
                 found.has_diverged = name in diverged
                 if warns and (newer := [each for each in names[: names.index(name)] if each in diverged]):
@@ -142,14 +147,16 @@ def _list_snapshots(comm: Communicator, disk: Path, run: str | None) -> tuple[li
 
 
 def _snapshot_path(folder: Path, name: str) -> Path:
-    """Returns the path of a snapshot's files. They are in the unfinished folder if the node ended before renaming
-    it."""
+    """Returns the folder with the files of the snapshot `name`.
+
+    It still has the suffix ".unfinished" if this node's process ended before renaming it.
+    """
     with suppress(OSError):
         return snapshots_in(folder).get(name, folder / name)
     return folder / name
 
 
-def _open(comm: Communicator, disk: Path, memory: Path, name: str, found: Found) -> str:
+def _open_snapshot(comm: Communicator, disk: Path, memory: Path, name: str, found: Found) -> str:
     """Opens all of a snapshot's files in `found` on all ranks. Returns "", or else what is missing. Collective."""
     found.path = _snapshot_path(disk, name)
     manifest = _read_manifest(comm, found.path / MANIFEST, name, found.keys)
@@ -169,7 +176,7 @@ def _open(comm: Communicator, disk: Path, memory: Path, name: str, found: Found)
         sources = {file: rank for by_rank in (kept, whole) for rank, files in enumerate(by_rank) for file in files}
         lacking = [[file for file in manifest.files if file not in files] for files in whole]
         if any(lacking):
-            _fetch(comm, found, lacking, sources, in_memory)
+            _fetch_missing_files(comm, found, lacking, sources, in_memory)
     return ""
 
 
@@ -198,8 +205,13 @@ def _verify_files(
     files: Files,
     defects: dict[str, str],
 ) -> list[set[str]]:
-    """Opens the wanted files that exist, and returns for each rank the names of those that are intact. Adds to
-    `defects` what is wrong with the others. Ranks that see the same files share the reading. Collective."""
+    """Checks the `wanted` files in `folder` against the manifest, and returns each rank's intact ones. Collective.
+
+    Ranks that see the same files divide the checksumming among them.
+
+    files: the wanted files that exist on this rank are opened and added to it.
+    defects: gets the reason for each file that is damaged or unreadable, by file name.
+    """
     seen, wrong = {}, {}
     for path in [folder / file for file in wanted]:
         try:
@@ -224,7 +236,7 @@ def _verify_files(
 
 
 def _file_defect(files: Files, name: str, manifest: Manifest) -> str:
-    """Returns what is wrong with a file, or ""."""
+    """Returns why the file `name` is unreadable or does not match the manifest, or "" if it is intact."""
     path, wanted = files.paths[name], manifest.files[name]
     try:
         with files.open(name) as stream:
@@ -245,7 +257,7 @@ def _file_defect(files: Files, name: str, manifest: Manifest) -> str:
     return ""
 
 
-def _fetch(
+def _fetch_missing_files(
     comm: Communicator, found: Found, lacking: list[list[str]], sources: dict[str, int], in_memory: Files
 ) -> None:
     """Copies the files that ranks lack to a temporary folder on their node. Collective."""

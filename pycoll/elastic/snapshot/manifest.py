@@ -1,4 +1,4 @@
-"""The manifest of a snapshot: its run, its step, its ranks, and what each of its files must be."""
+"""The manifest of a snapshot: its training run, step and number of ranks, and each file's size and checksum."""
 
 import hashlib
 import json
@@ -32,7 +32,7 @@ class File:
 
     @staticmethod
     def at(path: Path) -> File:
-        """Returns the size and checksum of the file at `path`. Raises OSError."""
+        """Returns the size and checksum of the file at `path`. Raises OSError if it cannot be read."""
         with path.open("rb") as stream:
             return File.of(stream)
 
@@ -66,7 +66,7 @@ class Manifest:
 
     def text(self) -> str:
         """Returns the manifest as JSON, in which "sha256" is the hash of all other fields."""
-        fields = self._content()
+        fields = self._authenticated_fields()
         if self.encryption:
             fields |= {"key": self.encryption.key.hex(), "tag": self.encryption.tag.hex()}
         return json.dumps({**fields, "sha256": _checksum(fields)}, indent=1) + "\n"
@@ -75,33 +75,37 @@ class Manifest:
         """Returns a copy with an authentication tag: an empty message, encrypted with the content as associated
         data."""
         assert self.encryption
-        return replace(self, encryption=replace(self.encryption, tag=data_key.encrypt(b"", self._context())))
+        return replace(self, encryption=replace(self.encryption, tag=data_key.encrypt(b"", self._associated_data())))
 
     def authenticate(self, path: Path, keys: Keys) -> Cipher | None:
-        """Verifies the tag and returns the data key; None if the snapshot is plain. Raises WrongKey, or InvalidArgument
-        for a forgery."""
+        """Verifies the manifest's authentication tag and returns the data key, or None if the snapshot is unencrypted.
+
+        Raises WrongKey if `keys` do not open the snapshot, and InvalidArgument if the manifest is forged.
+        """
         if not self.encryption:
             keys.check_plain(path.parent)
             return None
         data_key = keys.unwrap(path.parent, self.encryption.key)
-        if data_key.decrypt(self.encryption.tag, self._context()) != b"":
+        if data_key.decrypt(self.encryption.tag, self._associated_data()) != b"":
             raise damaged("Snapshot", path, "it was changed by somebody who does not have the key")
         return data_key
 
-    def _content(self) -> dict[str, Any]:
+    def _authenticated_fields(self) -> dict[str, Any]:
         files = {name: vars(file) for name, file in sorted(self.files.items())}
         fields = {"format": _PLAIN_FORMAT, "step": self.step, "ranks": self.ranks, "files": files}
         if self.encryption:
             fields |= {"format": _ENCRYPTED_FORMAT, "name": self.encryption.name}
         return {**fields, "format": FORMAT, "run": self.run} if self.run else fields
 
-    def _context(self) -> bytes:
-        return f"pycoll manifest {_checksum(self._content())}".encode()
+    def _associated_data(self) -> bytes:
+        return f"pycoll manifest {_checksum(self._authenticated_fields())}".encode()
 
     @staticmethod
     def parse(path: Path) -> Manifest:
-        """Reads a manifest without a key, and so without authenticating it. Raises NewerSnapshot, or InvalidArgument
-        that says what else is wrong with the file."""
+        """Reads a manifest without a key, and so without authenticating it.
+
+        Raises NewerSnapshot if a later release wrote the file, and InvalidArgument if it is unreadable or damaged.
+        """
         fields = read_json("Snapshot", path)
         if not isinstance(fields, dict):
             raise damaged("Snapshot", path, f"it holds a {type(fields).__name__}, wanted an object")
@@ -119,7 +123,7 @@ class Manifest:
         if (
             not isinstance(files, dict)
             or METADATA not in files
-            or not all(map(_is_file, files, files.values(), strict=True))
+            or not all(map(_is_valid_file_entry, files, files.values(), strict=True))
         ):
             cause = f'"files" is not a table of the bytes and sha256 of {METADATA} and the files beside it'
             raise damaged("Snapshot", path, cause)
@@ -152,12 +156,14 @@ def _is_integer(got: Any, least: int) -> bool:
     return type(got) is int and got >= least
 
 
-def _is_file(name: str, fields: Any) -> bool:
+def _is_valid_file_entry(name: str, fields: Any) -> bool:
     named = name.isprintable() and "/" not in name
-    return named and isinstance(fields, dict) and fields.keys() == {"bytes", "sha256"} and _has_types(fields)
+    return (
+        named and isinstance(fields, dict) and fields.keys() == {"bytes", "sha256"} and _has_valid_size_and_hash(fields)
+    )
 
 
-def _has_types(fields: dict[str, Any]) -> bool:
+def _has_valid_size_and_hash(fields: dict[str, Any]) -> bool:
     return _is_integer(fields["bytes"], 0) and fields["bytes"] < 1 << 63 and isinstance(fields["sha256"], str)
 
 

@@ -15,7 +15,10 @@ from ..state_tree import parameters_of
 
 
 def renamed(state: Any, own: Mapping[str, Any]) -> Any:
-    """Returns a module's state under the names in `own`, adding or removing the prefixes of DDP and torch.compile."""
+    """Returns a saved state dict with the keys of `own`, which is the live module's state dict.
+
+    The prefixes of DDP and torch.compile are added or removed as needed.
+    """
     if not isinstance(state, Mapping) or state.keys() == own.keys():
         return state
     if not all(isinstance(name, str) for name in (*state, *own)):
@@ -33,8 +36,10 @@ def renamed(state: Any, own: Mapping[str, Any]) -> Any:
 
 
 def move_to_live_meshes(states: Mapping[str, Any], objects: Mapping[str, Any]) -> None:
-    """Gives each saved DTensor the objects' live DeviceMesh of the same ranks, since a mesh that another version of
-    torch has pickled may not work."""
+    """Replaces the DeviceMesh of each DTensor in the saved `states` with the equal mesh that the live `objects` use.
+
+    A mesh that another version of torch has pickled may not work.
+    """
 
     def key(mesh: Any) -> str:
         return repr((mesh.mesh.tolist(), mesh.mesh_dim_names))
@@ -51,7 +56,10 @@ def _dtensors_in(state: Any) -> list[Any]:
 
 
 def check_shards(object_name: str, state: Any, stateful: Any, rank: int, size: int, saved_ranks: int) -> None:
-    """Raises InvalidArgument unless DTensors are sharded as they were: a rank reads only the shard that it saved."""
+    """Raises InvalidArgument unless the DTensors in the saved `state` are sharded like those of the live `stateful`.
+
+    A rank reads only the shard that it saved, so DTensors cannot be resharded.
+    """
     advice = "torch.distributed.checkpoint can reshard"
     for tensor in _dtensors_in(state):
         if rank >= saved_ranks or tensor.device_mesh.mesh.max() >= size:
@@ -60,10 +68,10 @@ def check_shards(object_name: str, state: Any, stateful: Any, rank: int, size: i
                 f"wanted those of {size}; {advice}"
             )
     for name, saved, own in _saved_and_live_tensors(state, stateful):
-        if _sharding(saved) != _sharding(own):
+        if _describe_sharding(saved) != _describe_sharding(own):
             raise InvalidArgument(
-                f"Snapshot: rank {rank} got {_sharding(saved)} for '{object_name}.{name}', "
-                f"wanted {_sharding(own)}; {advice}"
+                f"Snapshot: rank {rank} got {_describe_sharding(saved)} for '{object_name}.{name}', "
+                f"wanted {_describe_sharding(own)}; {advice}"
             )
 
 
@@ -80,7 +88,7 @@ def _saved_and_live_tensors(state: Any, stateful: Any) -> Iterator[tuple[str, An
                     yield f"state.{i}.{key}", saved, parameter
 
 
-def _sharding(tensor: Any) -> str:
+def _describe_sharding(tensor: Any) -> str:
     if not is_dtensor(tensor):
         return "a plain tensor"
     return f"a DTensor with {list(tensor.placements)} over ranks {tensor.device_mesh.mesh.tolist()}"

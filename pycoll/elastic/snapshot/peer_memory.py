@@ -28,8 +28,10 @@ def memory_of(directory: Path) -> Path:
 
 
 def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
-    """Returns the folder for replicas, ready for writing; None on a single node, or if it is not writable.
-    Collective."""
+    """Returns the Folder in /dev/shm in which this node keeps replicas of other nodes' snapshot files. Collective.
+
+    Returns None if the job has a single node, or if the folder is not writable on some rank.
+    """
     if comm.node_size == comm.size:
         return None
     try:
@@ -43,8 +45,12 @@ def peer_memory(comm: Communicator, directory: Path) -> Folder | None:
 def keep_for_peers(
     comm: Communicator, disk: Folder, memory: Folder, name: str, parts: Sequence[Mapping[str, File]]
 ) -> None:
-    """Copies each rank's files to the rank that keeps its replica. Collective. A lack of space there only causes a
-    warning, since the snapshot is on disk anyway."""
+    """Copies each rank's files of the snapshot `name` to the memory of a rank on another node. Collective.
+
+    A lack of space there only causes a warning, since the snapshot is on disk anyway.
+
+    parts: for each rank, the files that it has written.
+    """
     transfers = [
         Transfer(file, expected.bytes, rank, keeper, memory.unfinished(name))
         for (rank, part), keeper in zip(enumerate(parts), keepers(node_of(comm)), strict=True)
@@ -56,7 +62,10 @@ def keep_for_peers(
 
 
 def move_to_disk(memory: Path, disk: Path) -> None:
-    """Frees this machine's memory. Its replicas go into their snapshots' folders, unless a shared disk has them."""
+    """Moves the replicas of other nodes' snapshot files from the folder `memory` to their snapshots in `disk`.
+
+    Files that `disk` has already, as on a shared file system, are only deleted from memory.
+    """
     try:
         if not memory.is_dir() or memory.stat().st_uid != os.getuid():
             return

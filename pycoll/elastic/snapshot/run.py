@@ -25,12 +25,15 @@ class Run:
     infinite_since: int | None = None  # the first step of the latest snapshots that have infinities and no NaN
 
     def share(self, comm: Communicator) -> None:
-        """Copies the run's id and `infinite_since` to the ranks that have none, such as new members. Collective."""
+        """Copies the run's id and `infinite_since` from the first rank that has an id to all ranks. Collective.
+
+        Ranks that have just joined have no id yet.
+        """
         gathered = comm.allgather_object((self.id, self.infinite_since))
         self.id, self.infinite_since = next((each for each in gathered if each[0] is not None), gathered[0])
 
     def begin(self, comm: Communicator) -> bool:
-        """Draws an id unless some rank has one, and returns whether it did. Collective."""
+        """Gives the run a random id unless some rank has an id already. Returns whether the id is new. Collective."""
         self.share(comm)
         if is_new := self.id is None:
             self.id = comm.broadcast_object(os.urandom(8).hex())
@@ -39,21 +42,23 @@ class Run:
     def arrive(self, step: int, model: object, directory: Path) -> None:
         """Records the step that is being saved or was loaded.
 
-        A new Snapshot continues the run of an earlier one with the same model and directory, if its first step is
-        later.
+        If this Run has no id yet, it continues the run of an earlier Snapshot object with the same model and directory,
+        provided that `step` is later than that run's last step.
         """
         self.step = step
         if isinstance(model, torch.nn.Module):
-            earlier = _runs.setdefault(model, {}).get(directory)
+            earlier = _runs_by_model.setdefault(model, {}).get(directory)
             if self.id is None and earlier and earlier.step < step:
                 self.id, self.damaged, self.infinite_since = earlier.id, earlier.damaged, earlier.infinite_since
-            _runs[model][directory] = self
+            _runs_by_model[model][directory] = self
 
     def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
-        """Returns the name of a weight that shows divergence at this step, or "".
+        """Returns the name of a weight whose NaN or infinity shows that training has diverged at `step`, or "".
 
-        found: each rank's result of first_not_finite(). An overflow turns into NaN within a few steps, so infinities
-        that persist without NaN count as intended mask values.
+        An overflow turns into NaN within a few steps, so infinities that persist without NaN count as intended mask
+        values.
+
+        found: each rank's result of first_not_finite().
         """
         with_nan, infinite = (next(filter(None, names), "") for names in zip(*found, strict=True))
         if with_nan or not infinite:
@@ -64,7 +69,7 @@ class Run:
         return infinite if step == self.infinite_since else ""
 
 
-_runs: weakref.WeakKeyDictionary[torch.nn.Module, dict[Path, Run]] = weakref.WeakKeyDictionary()
+_runs_by_model: weakref.WeakKeyDictionary[torch.nn.Module, dict[Path, Run]] = weakref.WeakKeyDictionary()
 
 
 class SeveralRuns(InvalidArgument):
@@ -81,7 +86,12 @@ def runs_in(folder: Path) -> dict[str, str]:
 
 
 def of_other_runs(folder: Path, runs: Mapping[str, str], own: str | None) -> set[str]:
-    """Returns the snapshots among `runs` that the run `own` must not load. Raises SeveralRuns."""
+    """Returns the names of the snapshots that belong to other training runs than the one with the id `own`.
+
+    runs: each snapshot's run id, by the snapshot's name.
+
+    If no snapshot belongs to `own`, the result is empty, or SeveralRuns is raised if they belong to more than one run.
+    """
     if own in runs.values():
         return {name for name, run in runs.items() if run != own}
     newest = {runs[name]: name for name in sorted(runs, key=lambda name: (number_of(name), name))}

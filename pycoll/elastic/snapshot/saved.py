@@ -33,7 +33,7 @@ Prune = Callable[[Any], Any]
 
 
 class _OpenFiles(FileSystem):
-    """Gives torch's reader the files that were checked, wherever they are."""
+    """A file system for torch's checkpoint reader that serves the verified files in `found`, whatever their folders."""
 
     def __init__(self, found: Found) -> None:
         self._found = found
@@ -43,7 +43,7 @@ class _OpenFiles(FileSystem):
 
 
 class Saved:
-    """A snapshot whose files are open."""
+    """Reads the state dicts that each rank saved, from the open files of a snapshot."""
 
     def __init__(self, found: Found) -> None:
         self.ranks = found.manifest.ranks
@@ -51,46 +51,57 @@ class Saved:
         self._reader.fs = _OpenFiles(found)
         self._metadata = self._reader.read_metadata()
         self._reader.set_up_storage_reader(self._metadata, True)
-        self._table = self._metadata.state_dict_metadata
+        self._tensor_metadata = self._metadata.state_dict_metadata
 
     def has(self, object_name: str) -> bool:
-        return f"trees.{object_name}" in self._table
+        return f"trees.{object_name}" in self._tensor_metadata
 
     def differences(self, object_name: str) -> set[str]:
-        """Returns the names of an object's tensors that differed between ranks, plus "" if its other state did."""
-        names = {key.partition(".")[2] for key in self._table if re.match(r"rank\d+\.", key)}
+        """Returns the names of an object's tensors that differed between the ranks that saved it.
+
+        The set also contains "" if the non-tensor part of the object's state differed.
+        """
+        names = {key.partition(".")[2] for key in self._tensor_metadata if re.match(r"rank\d+\.", key)}
         tensors = {name.removeprefix(f"{object_name}.") for name in names if name.startswith(f"{object_name}.")}
         return tensors | {""} if f"trees.{object_name}" in names else tensors
 
     def read(self, object_name: str, rank: int, prune: Prune = lambda state: state) -> Any:
-        """Returns the state dict that rank `rank` saved for an object. Only the tensors that `prune` leaves are
-        read."""
-        tree = self._empty(f"trees.{object_name}", rank)
-        self._fill(dict([tree]))
+        """Returns the state dict that rank `rank` saved for an object.
+
+        prune: gets the state dict with uninitialized tensors, and returns the part to keep. Only that part's tensors
+            are read.
+        """
+        tree = self._allocate_tensor(f"trees.{object_name}", rank)
+        self._read_into(dict([tree]))
         names: dict[int, str] = {}
         kept = []  # An id is unique only while its tensor is alive.
 
         def empty(name: str, strides: tuple[int, ...]) -> torch.Tensor:
-            key, tensor = self._empty(f"{object_name}.{name}", rank, strides)
+            key, tensor = self._allocate_tensor(f"{object_name}.{name}", rank, strides)
             names[id(tensor)] = key
             kept.append(tensor)
             return tensor
 
         state = prune(rebuild(tree[1].numpy().tobytes(), empty))
         # A tensor without a name was stored in the pickle itself, as NumPy arrays are.
-        self._fill({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values() if id(tensor) in names})
+        self._read_into({names[id(tensor)]: tensor for tensor in take_apart(state)[1].values() if id(tensor) in names})
         return state
 
-    def _empty(self, name: str, rank: int, strides: tuple[int, ...] | None = None) -> tuple[str, torch.Tensor]:
-        """Returns a tensor's key, and uninitialized memory for it, which costs nothing until it is filled."""
+    def _allocate_tensor(
+        self, name: str, rank: int, strides: tuple[int, ...] | None = None
+    ) -> tuple[str, torch.Tensor]:
+        """Returns the checkpoint key of `rank`'s tensor `name`, and an uninitialized tensor to read it into.
+
+        The tensor's pages take no memory until they are written.
+        """
         own = f"rank{rank}.{name}"
-        key = own if own in self._table else name
-        metadata = self._table[key]
+        key = own if own in self._tensor_metadata else name
+        metadata = self._tensor_metadata[key]
         if strides is None:
             return key, torch.empty(metadata.size, dtype=metadata.properties.dtype)
         return key, torch.empty_strided(metadata.size, strides, dtype=metadata.properties.dtype)
 
-    def _fill(self, tensors: dict[str, torch.Tensor]) -> None:
+    def _read_into(self, tensors: dict[str, torch.Tensor]) -> None:
         planner = DefaultLoadPlanner()
         planner.set_up_planner(tensors, self._metadata, True)
         plan = planner.finish_plan(planner.create_global_plan([planner.create_local_plan()])[0])
@@ -98,10 +109,11 @@ class Saved:
 
 
 def state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: int) -> Any:
-    """Returns the state that `stateful` must load on rank `rank` of `size`: what the rank of that number saved.
+    """Returns the saved state that the object `stateful` must load on rank `rank` of `size`. Changes nothing.
 
-    If fewer ranks saved, their states are dealt out round-robin. Sharded state is resharded. Raises InvalidArgument if
-    that is impossible; nothing is changed.
+    That is normally what the same rank saved. If fewer ranks saved, their states are assigned round-robin. A sharded
+    optimizer's state is resharded. Raises InvalidArgument if the saved state cannot be adapted, as when DTensors were
+    sharded differently.
     """
     state = _state_for(saved, object_name, stateful, rank, size)
     check_shards(object_name, state, stateful, rank, size, saved.ranks)
@@ -109,7 +121,7 @@ def state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: in
 
 
 def check_replicated(comm: Communicator, saved: Saved, objects_by_name: Mapping[str, Any]) -> None:
-    """Raises InvalidArgument if the number of ranks has changed and some state is each rank's own. Collective."""
+    """Raises InvalidArgument if the number of ranks has changed and an object's state is rank-specific. Collective."""
     if saved.ranks == comm.size:
         return
     with agreement(comm, "Snapshot"):
@@ -127,7 +139,7 @@ def check_replicated(comm: Communicator, saved: Saved, objects_by_name: Mapping[
             for object_name in candidates
             if object_name not in objects and _parameters_differed(saved, object_name, objects_by_name[object_name])
         ]
-        private += modules if modules and not _were_replicas(saved, objects_by_name) else []
+        private += modules if modules and not _differed_by_local_steps(saved, objects_by_name) else []
         # A snapshot of one rank shows no differences, so the live objects are compared instead.
         present = {
             object_name: digest(stateful.state_dict()) for object_name, stateful in objects.items() if saved.ranks == 1
@@ -158,10 +170,11 @@ def _parameters_differed(saved: Saved, object_name: str, module: torch.nn.Module
     return not parameters.keys().isdisjoint(by_plain_name(saved.differences(object_name)))
 
 
-def _were_replicas(saved: Saved, objects_by_name: Mapping[str, Any]) -> bool:
-    """Returns whether the ranks' models differed only because of local steps, as under local SGD.
+def _differed_by_local_steps(saved: Saved, objects_by_name: Mapping[str, Any]) -> bool:
+    """Returns whether the ranks' saved models differed only because of local steps, as under local SGD.
 
-    A program that only evaluates passes no such optimizer, so the saved optimizer's state decides then.
+    A program that only evaluates passes no optimizer with local steps, so the answer then comes from the saved
+    optimizer state.
     """
     if has_local_steps(objects_by_name.values()):
         return True
@@ -186,7 +199,7 @@ def _state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: i
         return saved.read(object_name, own)
     if isinstance(stateful, ShardedOptimizer):
         own_shards = stateful.state_dict()["shards"]
-        prune = partial(_overlapping, own_shards=own_shards, rank=rank, size=size)
+        prune = partial(_prune_to_overlapping_shards, own_shards=own_shards, rank=rank, size=size)
         first = saved.read(object_name, 0, prune)
         if "shards" not in first:
             return first
@@ -202,7 +215,10 @@ def _state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: i
             [state if r == own else saved.read(object_name, r) for r in range(saved.ranks)], stateful
         )
     if isinstance(stateful, DistributedOptimizer) and "pycoll" in state and saved.ranks != size:
-        return [saved.read(object_name, r, lambda state: _residuals(state, rank, size)) for r in range(saved.ranks)]
+        return [
+            saved.read(object_name, r, lambda state: _prune_to_inherited_residuals(state, rank, size))
+            for r in range(saved.ranks)
+        ]
     if isinstance(stateful, LocalOptimizer) and saved.ranks != size:  # Only one rank's inner optimizer state is needed.
         return [
             state if r == own else saved.read(object_name, r, lambda s: {**s, "state": {}}) for r in range(saved.ranks)
@@ -216,9 +232,13 @@ def _state_for(saved: Saved, object_name: str, stateful: Any, rank: int, size: i
     return state
 
 
-def _overlapping(state: Any, own_shards: Mapping[int, tuple[int, int, Any]], rank: int, size: int) -> Any:
-    """Prunes a ShardedOptimizer's state to the shards that overlap this rank's, and the residuals that it takes
-    over."""
+def _prune_to_overlapping_shards(
+    state: Any, own_shards: Mapping[int, tuple[int, int, Any]], rank: int, size: int
+) -> Any:
+    """Prunes one rank's saved ShardedOptimizer state to the part that `rank` of `size` needs.
+
+    That part is the shards that overlap `own_shards`, and the error-feedback residuals if `rank` takes them over.
+    """
     if "shards" not in state:
         return state
     if "pycoll" in state and state["rank"] % size != rank:
@@ -231,9 +251,11 @@ def _overlapping(state: Any, own_shards: Mapping[int, tuple[int, int, Any]], ran
     return {**state, "shards": shards}
 
 
-def _residuals(state: Any, rank: int, size: int) -> Any:
-    """Prunes a DistributedOptimizer's state to the residuals that `rank` takes over. Rank 0's state is kept whole,
-    since it supplies everything else."""
+def _prune_to_inherited_residuals(state: Any, rank: int, size: int) -> Any:
+    """Prunes one rank's saved DistributedOptimizer state to the error-feedback residuals that `rank` takes over.
+
+    Rank 0's saved state is kept whole, since it supplies the rest of the optimizer's state.
+    """
     saved = state["pycoll"]
     if saved["rank"] == 0:
         return state

@@ -100,7 +100,7 @@ class Snapshot:
             facts["the directory"] = str(self._path)
             self._keys = Keys("Snapshot", encrypt)
             facts["encrypt"] = str(self._keys)
-        self._masks = infinite_weights(self._state)
+        self._inf_mask_names = infinite_weights(self._state)
         self._gradients = None
         if isinstance(optimizer, torch.optim.Optimizer):
             self._gradients = self._state[gradients.NAME] = gradients.PendingGradients(model, optimizer)
@@ -187,7 +187,7 @@ class Snapshot:
         with found:
             with agreement(self._comm, "Snapshot"):
                 saved = Saved(found)
-                objects = self._objects_in(saved, found.path)
+                objects = self._objects_to_load(saved, found.path)
             try:
                 with agreement(self._comm, "Snapshot"):
                     states = {name: state_for(saved, name, stateful, rank, size) for name, stateful in objects.items()}
@@ -201,7 +201,7 @@ class Snapshot:
             for name, stateful in objects.items():
                 stateful.load_state_dict(states.pop(name))
         if not found.has_diverged:
-            self._masks |= infinite_weights(self._state)
+            self._inf_mask_names |= infinite_weights(self._state)
         step = found.manifest.step
         if not is_joining:  # A rank that joins belongs to the members' run, whatever its disk has.
             run.id, run.infinite_since = found.manifest.run, found.manifest.step if found.has_diverged else None
@@ -212,8 +212,8 @@ class Snapshot:
     def close(self) -> None:
         """Waits for a snapshot in progress, then closes. Raises the same errors as wait() if the last one has failed.
 
-        If this object has saved, the replicas move from this machine's memory to its disk. They are not deleted, since
-        a job that ends in good order may be about to lose a machine.
+        If this object has saved, the replicas of other nodes' files move from this machine's memory to its disk. They
+        are not deleted, since a job that ends normally may be about to lose a machine.
         """
         if self._gradients:
             self._gradients.close()
@@ -225,10 +225,10 @@ class Snapshot:
     def _comm(self) -> Communicator:
         return self._writer.comm
 
-    def _feedback(self) -> dict[str, Any]:
-        """Returns the models' compression states that were not passed explicitly.
+    def _implicit_compression_states(self) -> dict[str, Any]:
+        """Returns the compression states (error feedback) attached to the models that were not passed explicitly.
 
-        Their names contain a hyphen, so they cannot collide with a keyword argument.
+        Their keys, "feedback-0" and so on, contain a hyphen, so they cannot collide with a keyword argument.
         """
         given = self._state.values()
         found = [state for state in feedback_of(given) if all(state is not stateful for stateful in given)]
@@ -237,14 +237,16 @@ class Snapshot:
             warn_of_loss("Snapshot", self._comm.rank, f"omits the residuals of compress_hook; to keep them, {advice}")
         return {f"feedback-{i}": state for i, state in enumerate(found) if has_names(state)}
 
-    def _objects_in(self, saved: Saved, path: Path) -> dict[str, Any]:
-        """Returns the objects that this rank loads. Raises InvalidArgument if the snapshot lacks one that was
-        passed."""
+    def _objects_to_load(self, saved: Saved, path: Path) -> dict[str, Any]:
+        """Returns, by name, the objects into which this rank loads saved state.
+
+        Raises InvalidArgument if the snapshot lacks an object that was passed to the constructor.
+        """
         objects = {name: each for name, each in self._state.items() if name != gradients.NAME or saved.has(name)}
         for name in objects:
             if not saved.has(name):
                 raise InvalidArgument(f"Snapshot: {path} has no '{name}'")
-        for name, state in self._feedback().items():
+        for name, state in self._implicit_compression_states().items():
             if saved.has(name):
                 objects[name] = state
             else:
@@ -259,7 +261,7 @@ class Snapshot:
         """Copies the state to host memory. No rank waits for another one here."""
         states = {
             name: stateful.state_dict(batches) if name == "data" and batches is not None else stateful.state_dict()
-            for name, stateful in (self._state | self._feedback()).items()
+            for name, stateful in (self._state | self._implicit_compression_states()).items()
         }
         trees, common, others = self._state.split(states, self._comm.size)
         for name, tree in trees.items():
@@ -269,7 +271,7 @@ class Snapshot:
         copies = self._staging.copy({**share, **others})
         own, rest = ({key: copies[key] for key in part} for part in (share, others))
         weights = weights_among(copies, self._state)
-        return State(step, names, own, rest, weights, weights_among(weights, self._state, self._masks))
+        return State(step, names, own, rest, weights, weights_among(weights, self._state, self._inf_mask_names))
 
 
 follower_of.register(Snapshot, lambda snapshot: snapshot._writer)

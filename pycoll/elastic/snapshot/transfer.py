@@ -27,16 +27,18 @@ class Transfer:
 def transfer(
     comm: Communicator, transfers: Sequence[Transfer], source: Callable[[str], AbstractContextManager[IO[bytes]]]
 ) -> dict[int, str]:
-    """Runs all transfers, and returns the reason for each one that was refused, by its index. Collective.
+    """Copies files between ranks. Returns {index in `transfers`: reason} for those that cannot be stored. Collective.
 
-    Every rank passes the same list. Each file appears atomically, and replaces any older one of its name. source: opens
-    one of this rank's files by its name.
+    Each file appears atomically, and replaces any older one of its name.
+
+    transfers: the same list on every rank.
+    source: opens one of this rank's files by its name.
     """
     refused = {}
     for i, each in enumerate(transfers):
         if each.to == comm.rank:
             try:
-                _allocate(_draft(each), each.bytes)
+                _allocate(_draft_path(each), each.bytes)
             except OSError as error:
                 refused[i] = f"rank {comm.rank} cannot store it in {each.to_folder}: {error.strerror}"
     # A receiver without space reports that before anything is sent to it.
@@ -52,19 +54,19 @@ def transfer(
         if i in refused or each.to != comm.rank:
             continue
         if each.source == each.to:
-            with source(each.name) as original, _draft(each).open("rb+") as draft:
+            with source(each.name) as original, _draft_path(each).open("rb+") as draft:
                 shutil.copyfileobj(original, draft)
         elif each.bytes:
-            comm.recv(np.memmap(_draft(each), np.uint8, "r+"), each.source, tag=i)
-        with _draft(each).open("rb+") as stream:
+            comm.recv(np.memmap(_draft_path(each), np.uint8, "r+"), each.source, tag=i)
+        with _draft_path(each).open("rb+") as stream:
             os.fsync(stream.fileno())
-        _draft(each).replace(each.to_folder / each.name)
+        _draft_path(each).replace(each.to_folder / each.name)
     for work in sends:
         work.wait()
     return refused
 
 
-def _draft(each: Transfer) -> Path:
+def _draft_path(each: Transfer) -> Path:
     return each.to_folder / f"{each.name}.draft"
 
 

@@ -35,71 +35,73 @@ from .writing import write
 
 
 class Writer(Follower):
-    """Writes one snapshot at a time in a thread, and keeps its error for the next call. Construction is collective.
+    """Writes one snapshot at a time in a thread. A later call raises any error from it. Construction is collective.
 
-    `comm` is a duplicate of the job's communicator. timeout: of that duplicate; by default the job's.
+    job: the job's communicator. The thread uses a duplicate of it, the attribute `comm`.
+    timeout: the duplicate's timeout; by default that of `job`.
     """
 
     def __init__(
         self, job: Any, state: TrainingState, path: Path, keep: int, keys: Keys, timeout: float | None
     ) -> None:
         self.path, self._keep, self._keys, self._timeout = path, keep, keys, timeout
-        optimizer, self._others = state.optimizer, state.others
+        optimizer, self._keyword_objects = state.optimizer, state.others
         follows = isinstance(optimizer, OptimizerWrapper) and optimizer.goes_on
         self._optimizer = optimizer if follows and follower_of(optimizer).comm().members == job.members else None
-        self.lineage, self._continuing = lineage_of(job), _weak_reference(job)
+        self.lineage, self._continuing_comm_ref = lineage_of(job), _weak_reference(job)
         self.comm = self._duplicate(job)
         self.run = Run()
         self.has_loaded = self._has_saved = False
         self._folders: tuple[Folder, Folder | None] | None = None  # on disk and in memory, from the first save() on
-        self._has_warned = False  # about a rank that this communicator has lost
+        self._has_warned_of_lost_rank = False  # about a rank that this communicator has lost
         self._all_arrived = threading.Event()  # set once all ranks have called save() for the latest snapshot
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         self._logged_error: Error | None = None  # why the latest snapshot has failed, if that was only logged
-        _live.add(self)
+        _open_writers.add(self)
         call_at_childs_end(_finish_at_exit, priority=2)  # before its communicators are closed
         self.lineage.followers[str(path)] = self
 
     def make_ready(self, step: int) -> bool:
-        """Switches to the current members, and waits for the previous snapshot. Returns False if a lost rank prevents
-        it.
+        """Prepares to save `step`: switches to the job's current members, and waits for the previous snapshot.
+
+        Returns False if a rank is lost during the switch in a job that survives losses. The step is then not saved.
         """
-        _last_to_save[self.path] = id(self)
+        _last_writer_id_by_path[self.path] = id(self)
         try:
-            with error_context(self._not_saved(step), LOSSES):
+            with error_context(self._not_saved_message(step), LOSSES):
                 self.follow()
         except LOSSES as loss:
             if not self._survives_losses:
                 raise
-            self._fail(loss)
+            self._store_error(loss)
             return False
         try:
             self.wait()
         # The writer may notice a loss a step before the job does. It raises if the job never does.
         except PeerFailed as loss:
-            if self._has_warned or not self._survives_losses:
+            if self._has_warned_of_lost_rank or not self._survives_losses:
                 raise
-            self._has_warned = True
+            self._has_warned_of_lost_rank = True
             log.warning("%s", loss)
         return True
 
     def start(self, state: State) -> None:
-        """Starts to write, after make_ready()."""
+        """Starts writing `state` in the background thread. Call make_ready() first."""
         self._has_saved, self.calls, self._logged_error = True, self.calls + 1, None
-        _failed.discard(self)
+        _writers_with_unseen_error.discard(self)
         self._all_arrived.clear()
         self._thread = start_thread(
             f"Snapshot of step {state.step} of rank {self.comm.rank}", lambda: self._write(state)
         )
-        _threads[self._thread] = self.comm.timeout
+        _thread_timeouts[self._thread] = self.comm.timeout
 
     @property
     def is_writing(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
     def wait(self) -> None:
-        """Implements Snapshot.wait()."""
+        """Waits until the latest snapshot is written, and raises its error if it failed. Implements Snapshot.wait()."""
         thread = self._thread
         if thread:
             begin = time.monotonic()
@@ -115,11 +117,11 @@ class Writer(Follower):
             self._thread = None
         error, self._error = self._error, None
         if error:
-            _failed.discard(self)
+            _writers_with_unseen_error.discard(self)
             raise error
 
     def close(self) -> None:
-        """Implements Snapshot.close()."""
+        """Waits for the latest snapshot, moves replicas to disk, and closes `comm`. Implements Snapshot.close()."""
         try:
             self.wait()
             if self._has_saved and self.comm.node_rank == 0 and not self.comm.closed:
@@ -128,15 +130,15 @@ class Writer(Follower):
                 raise self._logged_error
         finally:
             self._logged_error = None
-            _live.discard(self)
-            _failed.discard(self)
+            _open_writers.discard(self)
+            _writers_with_unseen_error.discard(self)
             if self.lineage.followers.get(str(self.path)) is self:
                 del self.lineage.followers[str(self.path)]
             self.comm.close()
 
     def _write(self, state: State) -> None:
         """Writes one snapshot and stores any error. Runs in the background thread."""
-        context, errors = self._not_saved(state.step), (MismatchError, PeerFailed, Timeout)
+        context, errors = self._not_saved_message(state.step), (MismatchError, PeerFailed, Timeout)
         try:
             with error_context(context, errors):
                 with error_context("all ranks must call save()", errors), agreement(self.comm, "Snapshot.save"):
@@ -147,27 +149,27 @@ class Writer(Follower):
                     self._folders = disk, peer_memory(self.comm, self.path)
                 write(self.comm, *self._folders, state, self.run)
         except Refusal as error:
-            self._fail(Error(f"{context}: {error}"))
+            self._store_error(Error(f"{context}: {error}"))
         except Error as error:
-            self._fail(error)
+            self._store_error(error)
         except Exception as error:  # Only this rank has failed, and the others are waiting for it.
             announce(self.comm, error)
             failure = Error(f"{context}: rank {self.comm.rank} failed: {describe(error)}")
             failure.__cause__ = error
-            self._fail(failure)
+            self._store_error(failure)
 
-    def _fail(self, error: Exception) -> None:
+    def _store_error(self, error: Exception) -> None:
         """Stores the error, which the next call raises, or which is reported at exit."""
         self._error = error
-        _failed.add(self)
+        _writers_with_unseen_error.add(self)
 
-    def _not_saved(self, step: int) -> str:
+    def _not_saved_message(self, step: int) -> str:
         return f"Snapshot: step {step} was not saved, {self.path} is unchanged"
 
     # Changes of members.
 
     def is_stale(self) -> bool:
-        return self._has_warned or isinstance(self._error, PeerFailed)
+        return self._has_warned_of_lost_rank or isinstance(self._error, PeerFailed)
 
     def prepare(self, change: Change) -> None:
         self.move(change.comm)
@@ -177,25 +179,30 @@ class Writer(Follower):
             abort(self.comm, why)
 
     def extra_state(self, *, is_member: bool) -> dict[str, Any]:
-        """Returns the objects passed to the Snapshot by keyword. A newcomer that has called load() needs them, as its
-        disk may lack them."""
-        return self._others if is_member or self.has_loaded else {}
+        """Returns the objects passed to the Snapshot by keyword, whose state a Handover sends to joining processes.
+
+        A joining process needs them only if it has called load(), since its disk may lack the snapshot.
+        """
+        return self._keyword_objects if is_member or self.has_loaded else {}
 
     def move(self, job: Any) -> None:
-        """Implements Snapshot.move()."""
+        """Switches to the ranks of the communicator `job`. Collective over them. Implements Snapshot.move()."""
         self._switch(job)
         if lineage_of(job) is not self.lineage:
-            self.lineage, self._continuing = lineage_of(job), _weak_reference(job)
+            self.lineage, self._continuing_comm_ref = lineage_of(job), _weak_reference(job)
         self.run.share(job)
 
     def follow(self) -> None:
-        """Switches to the ranks that have the state now, if they have changed. Collective."""
+        """Switches `comm` to the ranks that now hold the training state, if those have changed. Collective."""
         if not self.comm.closed and (comm := self._changed_comm()):
             self._switch(comm, confirmed=self._survives_losses)
 
     def _switch(self, comm: Communicator, *, confirmed: bool = False) -> None:
-        """Switches to the ranks of `comm`. Collective over them. confirmed: either all survivors of a loss switch, or
-        none."""
+        """Waits for any snapshot in progress, then switches to a duplicate of `comm`. Collective over `comm`.
+
+        confirmed: whether the ranks confirm the switch to each other, so that if a rank is lost meanwhile, either all
+            survivors switch or none does.
+        """
         if not set(self.comm.members) <= set(comm.members):
             self.abandon("goes on without a rank that has not called save()")
         try:
@@ -203,11 +210,11 @@ class Writer(Follower):
         except Error as error:
             log.warning("%s", error)
             self._logged_error = error
-            _failed.add(self)
+            _writers_with_unseen_error.add(self)
         before, own = self.comm, self._duplicate(comm)
         if confirmed:
             confirm(comm)
-        self.comm, self._folders, self.calls, self._has_warned = own, None, 0, False
+        self.comm, self._folders, self.calls, self._has_warned_of_lost_rank = own, None, 0, False
         before.close()
 
     def _duplicate(self, comm: Communicator) -> Communicator:
@@ -221,12 +228,12 @@ class Writer(Follower):
         return self._optimizer is not None or expects_losses(self.lineage.current or self.comm)
 
     def _changed_comm(self) -> Communicator | None:
-        """Returns the communicator of the ranks that hold the state now, or None if they have not changed. Collective.
+        """Returns the communicator of the ranks that now hold the training state, or None if unchanged. Collective.
 
         The optimizer and the job each notice a lost rank in their own next operation, at the same point on all
         survivors. The optimizer's ranks take precedence, since the state is divided among them.
         """
-        continuing = self._continuing()
+        continuing = self._continuing_comm_ref()
         job = recovery_of(continuing).comm if continuing else self.lineage.current
         job = job if job is not None and not job.closed else None
         own = follower_of(self._optimizer).survivors((job or self.comm).members) if self._optimizer else None
@@ -245,19 +252,19 @@ def _weak_reference(comm: Any) -> Callable[[], ContinuingCommunicator | None]:
 _GRACE_SECONDS = 10.0  # extra time for a thread to find out which ranks have not called save()
 
 #: The writers of this process that may have something to write.
-_live: weakref.WeakSet[Writer] = weakref.WeakSet()
+_open_writers: weakref.WeakSet[Writer] = weakref.WeakSet()
 #: Writers whose error the program has not seen. The references are strong, since the program may drop its own.
-_failed: set[Writer] = set()
+_writers_with_unseen_error: set[Writer] = set()
 #: For each directory, the id() of the writer that was last asked to save there.
-_last_to_save: dict[Path, int] = {}
+_last_writer_id_by_path: dict[Path, int] = {}
 #: The writers' threads, with timeouts. A thread that is inside torch while Python finalizes would abort the process.
-_threads: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
+_thread_timeouts: weakref.WeakKeyDictionary[threading.Thread, float] = weakref.WeakKeyDictionary()
 
 
 def _reset_after_fork() -> None:
     """Clears the writers in a forked child, which must not finish its parent's snapshots."""
-    _live.clear()
-    _threads.clear()
+    _open_writers.clear()
+    _thread_timeouts.clear()
 
 
 os.register_at_fork(after_in_child=_reset_after_fork)
@@ -267,14 +274,14 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 def _finish_at_exit() -> None:
     """Finishes pending snapshots at exit, so that a program that ends with code 0 has its last one."""
     if (cause := uncaught_exception() or childs_error()) is None:
-        for writer in list(_live):
+        for writer in list(_open_writers):
             try:
                 writer.close()
             except Error as error:
                 log.error("%s", error)
-                if _last_to_save.get(writer.path) == id(writer):
+                if _last_writer_id_by_path.get(writer.path) == id(writer):
                     fail_at_exit(error)
-    elif any(thread.is_alive() for thread in _threads):
+    elif any(thread.is_alive() for thread in _thread_timeouts):
         announce_to_all(cause)  # which ends the writers at their next collective
-    for thread, timeout in list(_threads.items()):
+    for thread, timeout in list(_thread_timeouts.items()):
         thread.join(wait_limit(timeout))

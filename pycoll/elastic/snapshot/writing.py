@@ -41,8 +41,10 @@ from .weights import first_not_finite
 def write(comm: Communicator, disk: Folder, memory: Folder | None, state: State, run: Run) -> None:
     """Writes one snapshot and removes old ones. Collective. If it raises, the earlier snapshots are unchanged.
 
-    Raises Refusal that says which rank could not write and why, or MismatchError if ranks save different steps, on all
-    ranks; PeerFailed or Timeout.
+    All ranks raise Refusal if some rank cannot write, with that rank and the cause, and MismatchError if ranks save
+    different steps. A lost or late rank causes PeerFailed or Timeout.
+
+    memory: the folder for replicas of other nodes' files, or None to keep no replicas.
     """
     with agreement(comm, "Snapshot") as facts:
         facts.update({"the step": state.step, "what all ranks have": state.common})
@@ -116,7 +118,7 @@ def _write_all(
     all_written, tables = comm.gather_object(written), {}
     with all_or_none(comm, "write to", folder):
         if all_written:
-            tables[METADATA] = _metadata(folder, all_written, data_key)
+            tables[METADATA] = _write_metadata(folder, all_written, data_key)
             entries = {file: entry for each in parts for file, entry in each.items()}
             entries[METADATA] = File.at(folder / METADATA)
             manifest = Manifest(step_of(name), comm.size, entries, encryption, run.id or "")
@@ -133,8 +135,10 @@ def _write_all(
 
 
 def _new_key(comm: Communicator, keys: Keys, name: str) -> tuple[Encryption | None, Cipher | None]:
-    """Returns a new data key, wrapped and unwrapped; None twice without encryption. The key is broadcast in its wrapped
-    form, as it is stored. Collective."""
+    """Returns a new data key for the snapshot `name`: wrapped, for the manifest, and as a Cipher. Collective.
+
+    Returns (None, None) without encryption. Only the wrapped form is broadcast.
+    """
     if not keys.writer:
         return None, None
     wrapped = comm.broadcast_object(keys.writer.wrap(Cipher()))
@@ -147,7 +151,7 @@ def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Ciphe
     for name, tensor in part.items():
         object_name, _, key = name.partition(".")
         nested.setdefault(object_name, {})[key] = tensor
-    planner, writer = DefaultSavePlanner(), _writer(folder, data_key)
+    planner, writer = DefaultSavePlanner(), _new_checkpoint_writer(folder, data_key)
     planner.set_up_planner(state_dict=nested, is_coordinator=True)
     plans = [SavePlan([])] * comm.size
     plans[comm.rank] = planner.create_local_plan()
@@ -155,15 +159,15 @@ def _write_part(folder: Path, part: Tensors, comm: Communicator, data_key: Ciphe
     return plan, writer.write_data(plan, planner).wait()
 
 
-def _metadata(folder: Path, written: list[tuple[Any, Any]], data_key: Cipher | None) -> bytes:
+def _write_metadata(folder: Path, written: list[tuple[Any, Any]], data_key: Cipher | None) -> bytes:
     """Writes and returns torch's metadata file, which lists what all ranks have written."""
     plans, results = zip(*written, strict=True)
     _, metadata = DefaultSavePlanner().create_global_plan(list(plans))
-    _writer(folder, data_key).finish(metadata, list(results))
+    _new_checkpoint_writer(folder, data_key).finish(metadata, list(results))
     return (folder / METADATA).read_bytes()
 
 
-def _writer(folder: Path, data_key: Cipher | None) -> FileSystemWriter:
+def _new_checkpoint_writer(folder: Path, data_key: Cipher | None) -> FileSystemWriter:
     # All tensors are in host memory. An encrypted file is complete only after the point at which torch would sync it.
     writer = FileSystemWriter(folder, sync_files=not data_key, per_thread_copy_ahead=0)
     if data_key:
