@@ -15,7 +15,7 @@ from ..runtime.environment.hostlist import Host, is_local
 def host_name(host: Host, ssh: Sequence[str]) -> str:
     """Returns the HostName that ssh's configuration gives the host, without connecting to it.
 
-    ssh: the remote shell command, up to the host's name.
+    ssh: the words of the remote shell command that come before the host's name.
     """
     if is_local(host):
         return host.address
@@ -51,7 +51,7 @@ def _resolve(name: str) -> str:
 
 
 def preferred(name: str, address: str) -> str:
-    """Returns the name if it resolves on this machine, and otherwise the address.
+    """Returns the host `name` if it resolves on this machine and is not a loopback name, and otherwise `address`.
 
     In a cluster, the name may lead to a faster network than the one that ssh uses.
     """

@@ -31,7 +31,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     """Verifies the audit log, and returns exit code 1 if it was altered."""
     try:
-        authorities = _authorities(args.ca or variables.path("PYCOLL_IDENTITY"))
+        authorities = _load_ca_certificates(args.ca or variables.path("PYCOLL_IDENTITY"))
         verified = verify(args.file, *authorities, head=args.head)
     except Altered as altered:
         print(f"{args.file}: {altered}")
@@ -51,7 +51,7 @@ def main(args: argparse.Namespace) -> int:
     return 0
 
 
-def _authorities(path: Path | None) -> list[Any]:
+def _load_ca_certificates(path: Path | None) -> list[Any]:
     if path:
         return read_certificates("audit", path / AUTHORITY if path.is_dir() else path)
     if not (secret := os.environ.get("PYCOLL_SECRET")):

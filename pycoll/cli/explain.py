@@ -45,7 +45,7 @@ def main(args: argparse.Namespace) -> int:
     verdict = verdict or _verdict_without_culprit(reports)
     print(json.dumps(verdict._asdict()) if args.json else verdict.sentence)
     if args.last > 0 and not args.json:
-        rows = [row for report in reports for row in _rows(report, args.last)]
+        rows = [row for report in reports for row in _last_operation_rows(report, args.last)]
         print("\n" + table(["rank", "comm", "operation", "outcome", "took", "began before the record"], rows, "><<<>>"))
     return 2 if unread else 0
 
@@ -80,7 +80,7 @@ def _verdict_without_culprit(reports: list[Report]) -> Verdict:
     return Verdict("none", [], "", sentence + (f", but this was raised: {raised[0]}" if raised else ""))
 
 
-def _rows(report: Report, limit: int) -> list[list[object]]:
+def _last_operation_rows(report: Report, limit: int) -> list[list[object]]:
     events = [(group.id, event) for group in report.groups for event in [*group.events[-limit:], *group.under_way]]
     rows = []
     for name, event in sorted(events, key=lambda each: each[1]["started"])[-limit:]:

@@ -88,7 +88,7 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
 def main(args: argparse.Namespace) -> int:
     """Replaces this process with the script, so that signals and the exit code are the script's own."""
     try:
-        deployment = _deployment(args)
+        deployment = _make_deployment(args)
     except InvalidArgument as error:
         raise CommandError(str(error).partition(": ")[2]) from None
     if not Path(args.script).exists():
@@ -99,7 +99,7 @@ def main(args: argparse.Namespace) -> int:
     os.execve(sys.executable, [sys.executable, "-u", args.script, *args.arguments], env)
 
 
-def _parties(given: str) -> list[str]:
+def _read_party_names(given: str) -> list[str]:
     from ..runtime.security.party_list import parse_parties  # It imports cryptography.
 
     if given.startswith("@"):
@@ -107,12 +107,12 @@ def _parties(given: str) -> list[str]:
     return parse_parties("federate", "--parties", given)
 
 
-def _deployment(args: argparse.Namespace) -> Server | Party:
+def _make_deployment(args: argparse.Namespace) -> Server | Party:
     if not (identity := path_of(args.identity, "PYCOLL_IDENTITY")):
         raise CommandError("there is no identity, wanted --identity with a folder from `pycoll keys`")
     files = identity, path_of(args.state), path_of(args.encrypt)
     if args.action == "join":
         limits = {"budget": args.budget, "delta": args.delta, "least_noise": args.least_noise}
         return Party(args.server, *files, args.timeout, **limits)
-    parties, audit = _parties(args.parties), path_of(args.audit, "PYCOLL_AUDIT")
+    parties, audit = _read_party_names(args.parties), path_of(args.audit, "PYCOLL_AUDIT")
     return Server(args.port, parties, *files, audit, args.host, args.least, args.wait, args.silence, args.timeout)

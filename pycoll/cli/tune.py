@@ -129,7 +129,10 @@ def main(args: argparse.Namespace) -> int:
 
 
 def refusal(args: argparse.Namespace, ranks: int) -> str:
-    """Returns why the measurement would be useless, or "". It runs on the machine that stores the table."""
+    """Returns why tuning should not start (no size to measure, or an unusable --output), or "" if it can.
+
+    Call it on the machine that stores the table.
+    """
     if not sizes(args, ranks):
         return f"--most is {args.most} bytes, but the smallest size to measure is {max(args.least, 4 * ranks)}"
     if args.output.is_dir():
@@ -146,7 +149,10 @@ def refusal(args: argparse.Namespace, ranks: int) -> str:
 
 
 def calls(comm: Any, zeros: Callable[[int], Any], count: int) -> dict[str, Call]:
-    """Returns a function for each collective, which takes an algorithm and runs it on chunks of `count` float32."""
+    """Returns a function for each collective, which runs it once with the algorithm that it is given.
+
+    count: the number of float32 elements in each rank's chunk.
+    """
     part, full, out = zeros(count), zeros(count * comm.size), zeros(count * comm.size)
     return {
         "allreduce": lambda algo: comm.allreduce(full, algo=algo),

@@ -1,4 +1,4 @@
-"""Batches that all ranks iterate over in lockstep, and the position in them."""
+"""A batch sampler that all ranks iterate over in lockstep, and that tracks its position for checkpoints."""
 
 import sys
 from collections.abc import Collection, Iterator, Sequence
@@ -26,6 +26,8 @@ from .shards import fractions
 class Move:
     """The division of the rest of an epoch among the ranks after a membership change.
 
+    position: where the epoch continues after the `fixed` batches.
+    fixed: the batches that loaders have prefetched, whose division among the members is already settled.
     uncounted: the samples that each member has taken since gradients were last averaged.
     """
 
@@ -94,7 +96,7 @@ class Batches:
 
     @property
     def epoch(self) -> int:
-        """The epoch of the next batch, once the loop has asked for it."""
+        """The current epoch, counted from 0. It advances when a pass reaches the end of the epoch."""
         return self._cursor.epoch
 
     def __len__(self) -> int:
@@ -109,7 +111,7 @@ class Batches:
         return _Pass(cursor, loader)
 
     def set_epoch(self, epoch: int) -> None:
-        """Starts epoch `epoch` from its first batch, unless a position in it has just been loaded.
+        """Starts epoch `epoch` from its first batch, unless load_state_dict() has just restored a position in it.
 
         Samples of lost ranks that still have to be repeated are kept, unless this call moves to an earlier position.
         """
@@ -125,10 +127,10 @@ class Batches:
     def state_dict(self, steps: int | None = None, members: Collection[int] | None = None) -> dict[str, Any]:
         """Returns the current position. After the last batch, this is the start of the next epoch.
 
-        steps: the batches completed in the latest pass; by default those that were delivered to your loop, directly or
-        by a DataLoader. Pass it if something else prefetches. members: the members whose share of the last step counts;
-        pass `optimizer.members` if ranks may be lost. The other members' samples, from that step on, are repeated at
-        the end of the epoch.
+        steps: the number of batches completed in the latest pass; by default those that were delivered to your loop,
+            directly or by a DataLoader. Pass it if something else prefetches.
+        members: the member numbers of the ranks whose gradients went into the last step; pass `optimizer.members` if
+            ranks may be lost. The other members' samples, from that step on, are repeated at the end of the epoch.
 
         Raises InvalidArgument within a pass of a DataLoader with ``in_order=False``.
         """
@@ -156,7 +158,8 @@ class Batches:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resumes from `state`, even with different ranks, weights or batch size.
 
-        Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of other samples.
+        Raises InvalidArgument, and changes nothing, if `state` is damaged, has a newer format, or was saved with
+        another sample count or seed.
         """
         saved = Entries("Batches", lift_batches(state), self._cursor.rank).versioned()
         for key, expected in (("count", self._epochs.count), ("seed", self._epochs.seed)):
@@ -174,10 +177,12 @@ class Batches:
 
     def move(self, comm: Communicator, members: Collection[int] | None = None) -> None:
         """Redistributes the rest of the epoch after a lost rank or ``comm.grow()``; a running ``for`` loop continues.
-        Batches that a DataLoader has prefetched stay as they are, so it must prefetch equally far on all ranks.
 
-        comm: all of its ranks call this after the same batch. members: as in state_dict(). Weights are discarded if the
-        number of ranks changes.
+        Batches that a DataLoader has prefetched stay as they are, so it must prefetch equally far on all ranks. The
+        ranks' weights are discarded if the number of ranks changes.
+
+        comm: the new communicator. All of its ranks call this after the same batch.
+        members: the member numbers of the ranks whose gradients went into the last step, as in state_dict().
         """
         cursor = self._cursor
         cursor.check_size(comm.size)
@@ -191,7 +196,7 @@ follower_of.register(Batches, lambda batches: batches._cursor)
 
 
 class Cursor(Follower):
-    """One member's position in the current plan of a Batches."""
+    """Tracks how far this rank has iterated through a Batches, and redivides the epoch when ranks leave or join."""
 
     ledger: Ledger
     used: int
@@ -234,7 +239,10 @@ class Cursor(Follower):
         return self._epochs.count + len(again) - done >= self.prefetched * len(self.plan.members)
 
     def prepare(self, change: Change) -> tuple[int, Move]:
-        """Returns this rank's number after a membership change, and the root's division of the rest of the epoch."""
+        """Returns this rank's index in the new communicator, and the division of the rest of the epoch. Collective.
+
+        Rank `change.root` computes the division and broadcasts it.
+        """
         comm, root = change.comm, change.root
         prefetched = int(comm.allreduce(np.array([self.prefetched]), "max")[0])
         self.check_size(comm.size)
@@ -265,8 +273,10 @@ class Cursor(Follower):
             raise InvalidArgument(f"Batches: a batch has {batch} samples, wanted one for each of {size} ranks")
 
     def plan_move(self, comm: Communicator, prefetched: int) -> Move:
-        """Divides the rest of the epoch among the ranks of `comm`. prefetched: the most batches that any rank has
-        prefetched."""
+        """Divides the rest of the epoch among the ranks of `comm`.
+
+        prefetched: the most batches that any rank has prefetched.
+        """
         old = self.plan
         uncounted = self.ledger.uncounted(self.used)
         end = min(max(self.used + prefetched, len(old.fixed)), len(old))

@@ -1,4 +1,4 @@
-"""Tracks which samples have contributed to a gradient average, so that a lost member's unused ones are repeated."""
+"""Tracks which samples have contributed to a gradient average, so that a lost rank's other samples can be repeated."""
 
 import threading
 import time
@@ -18,7 +18,8 @@ _lock = threading.Lock()  # ranks may be threads
 def note_average(member: int, members: Collection[int], backward_ns: int | None) -> None:
     """Tells the Batches of `member` that gradients were averaged over `members`.
 
-    backward_ns: time.perf_counter_ns() of the last backward pass, if there was one; later batches are not in it.
+    backward_ns: time.perf_counter_ns() of the last backward pass, or None. Batches that were taken after that time are
+        not part of this average.
     """
     with _lock:
         ledgers = [ledger for ledger in _ledgers if ledger.member == member]
@@ -27,10 +28,12 @@ def note_average(member: int, members: Collection[int], backward_ns: int | None)
 
 
 class Ledger:
-    """Records which batches of one member's Batches have been averaged. It numbers them from 0, across all plans.
+    """Records which batches of one rank's Batches sampler have contributed to a gradient average.
 
-    earlier: samples that were taken before and are in no average yet. averages: whether averages are reported; if not,
-    each batch counts as one step.
+    Batches are numbered from 0 across all plans, where a Plan is the schedule for the rest of one epoch.
+
+    earlier: by member, the samples that were taken before this ledger began and are in no average yet.
+    averages: whether an optimizer reports its averages through note_average(); if not, each batch counts as one step.
     """
 
     def __init__(self, plan: Plan, member: int, earlier: Shares | None = None, averages: bool = False) -> None:
@@ -75,13 +78,13 @@ class Ledger:
     def uncounted(self, used: int) -> Shares:
         """Returns each member's samples that no gradient average includes, after `used` batches of the latest plan."""
         known = self._plans[-1][1].members if self.averages else self.lost
-        return {member: self._uncounted(member, used) for member in known}
+        return {member: self._uncounted_samples_of(member, used) for member in known}
 
     def owed(self, used: int) -> list[int]:
         """Returns the lost members' samples that no gradient average includes, and that must therefore be repeated."""
-        return [sample for member in sorted(self.lost) for sample in self._uncounted(member, used)]
+        return [sample for member in sorted(self.lost) for sample in self._uncounted_samples_of(member, used)]
 
-    def _uncounted(self, member: int, used: int) -> list[int]:
+    def _uncounted_samples_of(self, member: int, used: int) -> list[int]:
         samples = list(self._earlier.get(member, []))
         ends = [*(first for first, _ in self._plans), self._plans[-1][0] + used][1:]
         for (first, plan), end in zip(self._plans, ends, strict=True):

@@ -48,20 +48,28 @@ class Loader:
             _with_temporary_generator.add(loader)
 
     def begin(self) -> None:
-        """Removes the temporary generator, if there is one. Called once the loader has drawn its seed."""
+        """Removes the temporary generator that __init__ may have given the DataLoader to draw its workers' seed from.
+
+        Called once the loader has drawn that seed.
+        """
         loader = self._loader()
         if loader is not None and loader in _with_temporary_generator:
             _with_temporary_generator.discard(loader)
             loader.generator = None
 
     def task(self, samples: list[int], epoch: int) -> list[int]:
-        """Returns the samples in the form in which the loader sends them to a worker, with a seed if one is needed."""
+        """Returns a batch's sample indices for the DataLoader to send to a worker.
+
+        If the loader has workers and the user does not seed them, the list also carries a seed for this batch.
+        """
         return _Seeded(samples, _hash(self._seed, epoch, samples)) if self._seeds_workers else samples
 
 
 class _Seeded(list[int]):
-    """Samples that seed the generators of the worker that unpickles them. So the random numbers of a batch do not
-    depend on which worker loads it, or on what that has loaded before."""
+    """A list of sample indices that seeds the random generators of the DataLoader worker that unpickles it.
+
+    So a batch's random numbers do not depend on which worker loads it, or on what that worker has loaded before.
+    """
 
     def __init__(self, samples: list[int], seed: int) -> None:
         super().__init__(samples)

@@ -1,4 +1,4 @@
-"""Which member takes which samples in each batch that is left of an epoch."""
+"""Computes which member (a rank of the job) takes which samples in each remaining batch of an epoch."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -26,7 +26,7 @@ class Position(NamedTuple):
 
 @dataclass
 class Epochs:
-    """The arguments of Batches that do not depend on the ranks."""
+    """The sample order and batch boundaries of each epoch. Its fields are the arguments of Batches with those names."""
 
     count: int
     batch: int
@@ -66,7 +66,9 @@ class Plan:
     """An immutable schedule of the batches from `start` to the end of its epoch, and of each member's share of them.
 
     fixed: batches that come first and are divided already, because loaders had prefetched them when the members
-    changed. defers: if fewer samples than members are left, they join the next epoch, so that none is repeated.
+        changed.
+    defers: if fewer samples than members are left, move them to the next epoch, instead of padding the last batch with
+        repeated samples.
     """
 
     def __init__(
@@ -92,7 +94,10 @@ class Plan:
         return Plan(self._epochs, start, self.members, self.weights, defers=defers)
 
     def share(self, number: int, member: int, wraps: bool = True) -> list[int]:
-        """Returns a member's samples in batch `number`. wraps: include the samples that only pad the batch."""
+        """Returns a member's samples in batch `number`.
+
+        wraps: whether to include the samples from the start of the epoch that only pad its last batch.
+        """
         if number < len(self.fixed):
             return list(self.fixed[number][member])
         begin, end = self._ends[number - len(self.fixed) : number - len(self.fixed) + 2]
@@ -107,21 +112,28 @@ class Plan:
         return {member: self.share(number, member) for member in self.members}
 
     def position(self, taken: int, owed: Sequence[int] = ()) -> Position:
-        """Returns the position after `taken` batches, with the samples in `owed` to be repeated. After the last batch,
-        this is the start of the next epoch, unless samples are owed."""
+        """Returns the position after `taken` batches, with the samples in `owed` appended to the epoch for repetition.
+
+        After the last batch, this is the start of the next epoch, unless `owed` has samples.
+        """
         if taken == len(self) and not owed:
             return Position(self.epoch + 1, 0, self._deferred)
         fixed = [sample for shares in self.fixed[taken:] for share in shares.values() for sample in share]
         return self.inside(taken, [*fixed, *owed])
 
     def inside(self, taken: int, owed: Sequence[int] = ()) -> Position:
-        """Returns the position after `taken` batches without leaving this epoch. All fixed batches count as taken."""
+        """Returns the position after `taken` batches, like position(), but never advances to the next epoch.
+
+        The prefetched batches in `self.fixed` all count as taken.
+        """
         done = min(self._ends[max(taken - len(self.fixed), 0)], self._total)
         return Position(self.epoch, done, [*self._start.again, *owed])
 
     def fill(self, fixed: Sequence[Shares], position: Position, members: Sequence[int]) -> Position:
-        """Gives the samples after `position` to members that have no share in the fixed batches, and returns the new
-        position."""
+        """Gives new members a share in each of the prefetched batches `fixed`, which it changes in place.
+
+        Their samples are taken from `position` on. Returns the position after those samples.
+        """
         lacking = [(shares, member) for shares in fixed for member in members if member not in shares]
         done, total = position.done, self._epochs.count + len(position.again)
         per_member = max(min(self._epochs.batch // len(members), (total - done) // max(len(lacking), 1)), 1)

@@ -1,4 +1,4 @@
-"""Shards of a data set: what each rank keeps, and how unequal shares are weighed."""
+"""Splits a data set into one shard per rank, and weights the losses of ranks that have unequal numbers of samples."""
 
 import hashlib
 import heapq
@@ -14,9 +14,10 @@ from ..errors import InvalidArgument
 
 
 def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> list[range]:
-    """Returns consecutive indices for each part. Sizes are equal or proportional to `weights`, to within one.
+    """Splits range(count) into `parts` consecutive ranges, equal or proportional to `weights` to within one index.
 
-    count: samples, at least 0. weights: one positive number per part, a rank's speed for example.
+    count: the number of samples, at least 0.
+    weights: one positive number per part, a rank's speed for example.
     """
     check_whole("by_index", "count", count, 0)
     check_whole("by_index", "parts", parts, 1)
@@ -26,10 +27,10 @@ def by_index(count: int, parts: int, weights: Sequence[float] | None = None) -> 
 
 
 def by_hash(keys: Iterable[str | bytes | int], parts: int) -> list[list[int]]:
-    """Returns the indices of each part's keys. A key's part depends only on the key and `parts`, in any process.
+    """Splits `keys` into `parts` shards by hash, and returns each shard's indices into `keys`.
 
-    Adding a part moves keys only to the new part: a key belongs to the part with the highest hash of (key, part)
-    (rendezvous hashing, Thaler and Ravishankar, 1998).
+    A key's shard depends only on the key and `parts`, in any process. Adding a shard moves keys only to the new shard:
+    a key belongs to the shard with the highest hash of (key, shard) (rendezvous hashing, Thaler and Ravishankar, 1998).
     """
     check_whole("by_hash", "parts", parts, 1)
     shards: list[list[int]] = [[] for _ in range(parts)]
@@ -66,10 +67,10 @@ def by_size(sizes: Sequence[float], parts: int, weights: Sequence[float] | None 
 
 
 def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *, seconds: float = 0.2) -> list[float]:
-    """Measures calls of `work` per second on all ranks at once, as weights for the functions above and for Batches.
+    """Returns each rank's calls of `work` per second, for use as `weights` in by_index(), by_size() and Batches.
 
-    Collective. Every rank calls `work` (a training step without communication, for example) once to warm up, then for
-    `seconds`, at least three times.
+    Collective: all ranks measure at once. Every rank calls `work` (a training step without communication, for example)
+    once to warm up, then for `seconds`, at least three times.
     """
     comm = init() if comm is None else comm
     work()
@@ -82,10 +83,11 @@ def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *
 
 
 def scale(samples: int, comm: Communicator | None = None) -> float:
-    """Returns the factor for this rank's mean loss over `samples` samples that makes the mean over ranks equal the mean
-    over all samples.
+    """Returns the factor for this rank's mean loss that corrects for unequal batch sizes across ranks. Collective.
 
-    Collective; `samples` may be 0 on some ranks.
+    With it, the mean of the ranks' losses equals the mean over all samples.
+
+    samples: the number of samples in this rank's loss. It may be 0 on some ranks.
     """
     comm = init() if comm is None else comm
     total = comm.allreduce(np.array([samples], np.int64))[0]
@@ -93,7 +95,10 @@ def scale(samples: int, comm: Communicator | None = None) -> float:
 
 
 def fractions(caller: str, parts: int, weights: Sequence[float] | None) -> Any:
-    """Returns the weights as float64[parts], normalized to a sum of 1. Raises InvalidArgument."""
+    """Returns the weights as float64[parts], normalized to a sum of 1. None gives equal weights.
+
+    Raises InvalidArgument, which names `caller`, unless there are `parts` positive, finite weights.
+    """
     if weights is None:
         return np.full(parts, 1 / parts)
     numbers = np.asarray(weights, np.float64)

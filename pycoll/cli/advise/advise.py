@@ -144,7 +144,10 @@ def is_list(args: argparse.Namespace) -> bool:
 
 
 def fill_in_defaults(args: argparse.Namespace) -> list[str]:
-    """Fills in the defaults for a list of --ranks, and returns them as command-line options."""
+    """Fills in the options that were left out when --ranks lists several world sizes.
+
+    Returns the assumed values as command-line text, such as "--compute 1".
+    """
     given = vars(args) | {"compute": args.compute or None}
     given |= {"parameters": True} if args.buckets or args.model else {}
     wanted = ASSUMED if is_launched() else ASSUMED | ASSUMED_LINK
@@ -154,7 +157,7 @@ def fill_in_defaults(args: argparse.Namespace) -> list[str]:
 
 
 def check_files(args: argparse.Namespace) -> None:
-    """Checks that the output files can be written. It runs on the machine that writes them."""
+    """Checks that the --json and --plot files can be written. Call it on the machine that writes them."""
     if args.plot and not importlib.util.find_spec("matplotlib"):
         raise CommandError("--plot needs the package matplotlib: pip install matplotlib")
     for file in filter(None, (args.json, args.plot)):

@@ -45,8 +45,9 @@ UNPREDICTED = ("direct",)  # Long arrays need shared memory for it.
 class Link:
     """One rank's share of the network while all ranks use it. A message of b bytes takes latency + b / bandwidth.
 
-    bandwidth: bytes per second to one neighbour, while receiving from another. spread: the bandwidth when all ranks
-    send to all others at once. It never exceeds `bandwidth`, since streams to the same receiver contend.
+    bandwidth: bytes per second to one neighbour, while receiving from another.
+    spread: the bandwidth when all ranks send to all others at once. It never exceeds `bandwidth`, since streams to the
+        same receiver contend.
     """
 
     latency: float
@@ -58,11 +59,13 @@ class Link:
 class Group:
     """The topology of a job: `nodes` nodes that communicate over the link, with `per_node` ranks on each.
 
-    In a job on a single node, each rank counts as a node. inside: seconds per byte of the array for the copies of the
-    reduce-scatter and allgather within a node. memory: seconds per byte of a dense allreduce if all ranks share memory,
-    and so use no link; otherwise 0. per_host: if not 0, the nodes are sites, whose hosts have this many ranks and share
-    a link. sites: the number of nodes in each site, if the first site is a single node. The prediction is then that of
-    rank 0, which is on that node and is the slowest.
+    In a job on a single node, each rank counts as a node.
+
+    inside: seconds per byte of the array for the copies of the reduce-scatter and allgather within a node.
+    memory: seconds per byte of a dense allreduce if all ranks share memory, and so use no link; otherwise 0.
+    per_host: if not 0, each "node" is a site (a group of hosts that share one link), with this many ranks per host.
+    sites: the number of nodes in each site, if the first site is a single node. The prediction is then for rank 0,
+        which is on that node and is the slowest rank.
     """
 
     link: Link
@@ -96,8 +99,10 @@ def sent_inside(ranks: int) -> float:
 class Speed:
     """The seconds per element of a codec's kernels while all ranks run them, and its encoded bytes per element.
 
-    add: decoding into a sum. select: exact top-k selection among sums. For codecs without a separate encoding step
-    (shared scales, random k, PowerSGD), `encode` covers all work.
+    add: the time of decoding and adding to a sum.
+    select: the time of an exact top-k selection from summed values.
+
+    For codecs without a separate encoding step (shared scales, random k, PowerSGD), `encode` covers all work.
     """
 
     encode: float
@@ -107,7 +112,9 @@ class Speed:
     select: float = 0.0
 
     def tasks(self, add: float) -> tuple[float, ...]:
-        """Returns the kernels' times in the order of csrc/core/dry_run.h.
+        """Returns the seconds per byte moved in memory, then per element to encode, decode, decode-and-add and select.
+
+        That is the order of the tasks in csrc/core/dry_run.h.
 
         add: seconds to add one float32, which moves 12 bytes.
         """
@@ -131,8 +138,8 @@ class Bucket:
 class Cost:
     """The predicted seconds of a collective, and the bytes that a rank sends.
 
-    seconds: the sum of `wire` and `kernels`, less their overlap. algorithm: its name; in a sum of costs, the algorithm
-    of the cost with more bytes.
+    seconds: the time on the network (`wire`) plus the time in `kernels`, less their overlap.
+    algorithm: the algorithm's name. A sum of two costs keeps the name of the one with more bytes.
     """
 
     wire: float = 0.0
@@ -167,13 +174,16 @@ class Call(NamedTuple):
 def _link_speed(group: Group) -> LinkSpeed:
     """Returns the LinkSpeed from which a real job on the group's link would choose its algorithms.
 
-    Its bandwidth is that of a whole node, whose ranks share it.
+    The result's bandwidth is that of a whole node, whereas `group.link` is one rank's share.
     """
     return LinkSpeed.rounded(group.link.bandwidth * group.per_node, 2 * group.link.latency)
 
 
 def record(call: Call, group: Group, rank: int = 0) -> _core.Schedule:
-    """Returns the schedule of one rank in the call. Raises InvalidArgument if the real call would."""
+    """Returns what `rank` would send, receive and compute in the collective call, without running the call.
+
+    Raises InvalidArgument for arguments that the real collective would reject.
+    """
     core, round_trip = call.codec.core if call.codec else None, 2 * group.link.latency
     job = group.nodes, group.per_node, round_trip, rank, group.per_host, _link_speed(group), group.sites
     return _core.Schedule(call.kind, call.elements, call.dtype, call.algo, core, *job)
@@ -183,7 +193,10 @@ _schedule_cache: dict[tuple[Call, int, int, int, tuple[int, ...], float, LinkSpe
 
 
 def schedule_of(call: Call, group: Group) -> _core.Schedule:
-    """Returns rank 0's schedule. It is cached, since the search for a break-even times the same ones repeatedly."""
+    """Returns rank 0's schedule for the call: what it would send, receive and compute.
+
+    Schedules are cached, since the search for a break-even bandwidth times the same schedules repeatedly.
+    """
     key = call, group.nodes, group.per_node, group.per_host, group.sites, group.link.latency, _link_speed(group)
     if key not in _schedule_cache:
         if sum(map(len, _schedule_cache.values())) > MAX_CACHED_EVENTS:
@@ -298,8 +311,10 @@ def crossing(function: Callable[[float], float], low: float, high: float) -> flo
 def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float:
     """Returns the seconds of communication per step that `compute` does not hide.
 
-    Buckets become ready evenly over its last two thirds, the backward pass, and share the link. latency: the part of
-    each bucket's seconds that overlaps with earlier buckets.
+    Buckets become ready evenly over the last two thirds of `compute` (the backward pass), and share the link.
+
+    seconds: each bucket's communication time.
+    latency: the part of each bucket's time that overlaps with earlier buckets.
     """
     end = 0.0
     for i, taken in enumerate(seconds):
@@ -311,7 +326,8 @@ def exposed(seconds: list[float], compute: float, latency: float = 0.0) -> float
 def in_small_buckets(buckets: Sequence[Bucket], seconds: list[float], group: Group, latency: float) -> list[float]:
     """Returns the seconds per bucket after splitting `buckets` into the smaller ones that are used with a codec.
 
-    seconds: the time of each original bucket. latency: the part of that time which each smaller bucket pays in full.
+    seconds: the time of each original bucket.
+    latency: the part of that time which each smaller bucket pays in full.
     """
     size = bucket_bytes(4 * sum(bucket.count for bucket in buckets), least_bytes(_link_speed(group)))
     small = []

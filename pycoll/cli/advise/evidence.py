@@ -12,9 +12,10 @@ TOLERANCE = 2.0  # the highest price at which a method still keeps the quality o
 class Result(NamedTuple):
     """The result of one method in a training benchmark.
 
-    method, settings: a pycoll class and its arguments. ratio: how many times fewer bytes it sent than dense float32.
-    price: the loss of quality, in per cent of the final metric of dense training. None means not measured. caveat: a
-    warning about the method's results on other tasks.
+    method, settings: the name of a pycoll class, and its arguments.
+    ratio: how many times fewer bytes the method sent than dense float32.
+    price: the loss of quality, in per cent of the final metric of dense training. None means not measured.
+    caveat: a warning about the method's results on other tasks.
     """
 
     method: str
@@ -33,8 +34,9 @@ class Result(NamedTuple):
 class Benchmark(NamedTuple):
     """A training benchmark and its results.
 
-    measure: the quality metric that Result.price refers to. sign: 1 if a higher value is worse, else -1. page: its page
-    in the manual.
+    measure: the quality metric that Result.price refers to.
+    sign: 1 if a higher value of that metric is worse, else -1.
+    page: the documentation page that describes the benchmark.
     """
 
     optimizer: str
@@ -57,7 +59,7 @@ class Benchmark(NamedTuple):
         return "not measured" if price is None else f"{self.sign * price + 0.0:+.1f} %"
 
 
-_SUITE = (
+_SPARSELOCO_CAVEAT = (
     "On twelve tasks it cost up to 5.0 % of a language model's loss, and up to 23 % of a classifier's loss or 4.2 "
     "points of its accuracy (docs/performance/training.md). For non-IID data, prefer sync_every=5 or a codec in every "
     "step; for a model that converges within a few steps, prefer LocalSGD."
@@ -77,7 +79,7 @@ LANGUAGE_MODEL = Benchmark(
         Result(EVERY_STEP, {"codec": "topk:0.01"}, 41, 49.2),
         Result(EVERY_STEP, {"codec": "powersgd:4"}, 11.3, 7.9),
         Result("DiLoCo", {"sync_every": 30, "codec": "int4"}, 223, 10.8),
-        Result("SparseLoCo", RECIPE, 216, -0.4, _SUITE),
+        Result("SparseLoCo", RECIPE, 216, -0.4, _SPARSELOCO_CAVEAT),
     ),
 )
 
@@ -97,12 +99,15 @@ CLASSIFIER = Benchmark(
 
 
 def benchmark_for(optimizer: str) -> Benchmark:
-    """Returns the benchmark for an optimizer. Any but SGD may be as sensitive to compression as AdamW."""
+    """Returns the training benchmark whose quality results apply to the named optimizer.
+
+    Every optimizer except SGD gets AdamW's benchmark, since it may be as sensitive to compression as AdamW.
+    """
     return CLASSIFIER if optimizer.strip().lower() == "sgd" else LANGUAGE_MODEL
 
 
 def local_methods() -> list[Result]:
-    """Returns the local methods whose time is predicted, with the settings that were benchmarked."""
+    """Returns the benchmark results, with their settings, of the local-update methods (DiLoCo, SparseLoCo)."""
     return [each for each in LANGUAGE_MODEL.results if each.method != EVERY_STEP]
 
 

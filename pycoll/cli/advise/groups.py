@@ -1,4 +1,4 @@
-"""Builds the topologies that `pycoll advise` predicts for: the measured one, as the command line overrides it."""
+"""Builds the topologies that `pycoll advise` predicts for: the measured topology, with the command line's overrides."""
 
 import argparse
 import math
@@ -15,8 +15,8 @@ MOST_COUNTS = 64
 def rank_counts(text: str) -> list[int]:
     """Parses "64", "8,24,100" or "8,64,...,65536" into an ascending list of rank counts.
 
-    Dots continue by the factor between the two numbers before them, up to the number after them. They continue by the
-    difference instead if three numbers are evenly spaced, or if the factor is no whole number.
+    "..." continues the series up to the number after it, multiplying by the ratio of the two numbers before it. It adds
+    their difference instead if the three numbers before it are evenly spaced, or if the ratio is not a whole number.
     """
     words = values.names(text.replace("…", "..."))
     counts: list[int] = []
@@ -67,9 +67,10 @@ def asked(args: argparse.Namespace, measured: Group, add: float) -> list[Group]:
 
 
 def of_nodes(ranks: int, per_node: int, link: Link, inside: float) -> Group:
-    """Returns the group of `ranks` ranks on nodes of `per_node`.
+    """Returns the topology of `ranks` ranks with `per_node` ranks on each node.
 
-    link: that of a whole node. inside: seconds per byte of a message within a node.
+    link: the link of a whole node, which its ranks share.
+    inside: seconds per byte of a message within a node.
     """
     if 1 < ranks <= per_node:
         return Group(Link(0.0, 1 / inside, 1 / inside), ranks, memory=inside * sent_inside(ranks))

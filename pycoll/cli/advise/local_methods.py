@@ -21,7 +21,10 @@ def codec_of(method: Result) -> Codec | None:
 
 
 def local_rows(training: Training, group: Group) -> list[Row]:
-    """Returns a row for each local method. All parameters are sent as one array, overlapped with `delay` steps."""
+    """Returns a row of predicted communication per step for each local-update method, such as DiLoCo.
+
+    All parameters are sent as one array. The transfer overlaps with as many steps as the method's `delay` setting.
+    """
     buckets, _, methods, speeds, add, compute, benchmark, _ = training
     count, rows = sum(bucket.count for bucket in buckets), []
     passes = PASSES * add * count

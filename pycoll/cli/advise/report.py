@@ -31,10 +31,13 @@ CANDIDATES = {parse(name): name for name in EXTRA_STEPS | FACTORED}
 class Row(NamedTuple):
     """The predicted communication of one step with one codec or method.
 
-    seconds: the total, of which `wire` and `kernels` may overlap. bytes: sent per rank. ratio: how many times fewer
-    bytes than in float32. pays_below: the bandwidth in bytes per second below which it saves time; inf if it always
-    does, and 0 if never. exposed: the seconds that compute does not hide. price: the loss of quality against dense
-    training in per cent, or None if not measured. algorithm: pycoll's choice for the largest bucket.
+    seconds: the total time, in which the times `wire` and `kernels` may overlap.
+    bytes: the bytes that each rank sends.
+    ratio: how many times fewer bytes that is than with dense float32.
+    pays_below: the bandwidth in bytes per second below which the codec saves time; inf if always, and 0 if never.
+    exposed: the seconds that compute does not hide.
+    price: the loss of quality against dense training in per cent, or None if not measured.
+    algorithm: the allreduce algorithm that pycoll chooses for the largest bucket.
     """
 
     name: str
@@ -53,8 +56,10 @@ class Row(NamedTuple):
 class Training(NamedTuple):
     """The inputs of a prediction that do not depend on the number of ranks.
 
-    add: seconds to add one float32. compute: seconds per step. allows_local: whether a local method may be recommended.
-    It replaces the optimizer, so the user must have named the methods.
+    add: seconds to add one float32.
+    compute: seconds of computation per step.
+    allows_local: whether a local-update method such as DiLoCo may be recommended. Such a method replaces the optimizer,
+        so the user must have asked for it with --methods.
     """
 
     buckets: Sequence[Bucket]
@@ -79,7 +84,7 @@ class Training(NamedTuple):
 
 
 def rows_of(training: Training, group: Group) -> list[Row]:
-    """Returns the rows of dense fp32, dense bf16 and each codec, without their break-evens."""
+    """Returns the predictions for dense fp32, dense bf16 and each codec, without break-even bandwidths."""
     buckets, codecs, _, speeds, add, compute, benchmark, _ = training
     over_a_link, full = replace(group, memory=0), dense_bytes(buckets, group)
 
@@ -114,12 +119,15 @@ def with_break_evens(training: Training, rows: Sequence[Row], group: Group) -> l
 
 
 def dense_bytes(buckets: Sequence[Bucket], group: Group) -> float:
-    """Returns the bytes that dense float32 sends over a link, even if ranks share memory. Ratios refer to these."""
+    """Returns the bytes that a rank sends in dense float32 allreduces, which is the baseline of compression ratios.
+
+    They are counted as if sent over a network link, even if the ranks share memory.
+    """
     return total(buckets, lambda b: dense(b.count, replace(group, memory=0), 0.0)).bytes
 
 
 def best_dense(buckets: Sequence[Bucket], group: Group, add: float) -> float:
-    """Returns the seconds of dense fp32 or bf16, whichever is faster, for the search for a break-even."""
+    """Returns the seconds per step of dense fp32 or bf16, whichever is faster: the time that a codec must beat."""
     # Simulating the tree is too slow for each step of the search. Circulant has as many bytes and levels.
     fp32 = total(buckets, lambda b: dense(b.count, group, add, 4, "circulant" if is_replayed(b.count, group) else None))
     return min(fp32.seconds, total(buckets, lambda b: dense(b.count, group, add, 2)).seconds)
@@ -147,7 +155,7 @@ def pays_below(codec: Codec, buckets: Sequence[Bucket], group: Group, speed: Spe
 def density_needed(codec: TopK, buckets: Sequence[Bucket], group: Group, speed: Speed, add: float) -> float:
     """Returns the density k/N below which a top-k that is too slow would save time, or 0 if there is none.
 
-    Its bytes grow with k, but the time of its kernels hardly does.
+    Top-k's bytes grow with k, but the time of its kernels hardly does.
     """
     low = 1e-6
 
@@ -167,7 +175,7 @@ def density_of(codec: TopK, buckets: Sequence[Bucket]) -> float:
 def recommendation(training: Training, rows: Sequence[Row], group: Group, local: Sequence[Row] = ()) -> str:
     """Returns the advice: what to use and why, the quality cost of faster options, and each top-k that is too slow.
 
-    local: rows of local methods.
+    local: the rows of local-update methods such as DiLoCo.
     """
     codecs, compute, benchmark = training.codecs, training.compute, training.benchmark
     if group.ranks == 1:
@@ -176,12 +184,16 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
     if best is plain:
         lines = [_why_no_codec(training, rows)]
     elif best is in_step:
-        extra = _extra_steps(group)[CANDIDATES[codecs[best.name]]]
+        extra = _extra_steps_by_codec(group)[CANDIDATES[codecs[best.name]]]
         more = f"{100 * extra:.0f} % more" if extra else "no more"
         lines = [_explain_choice(best, plain, group), f"On average, it needs {more} steps to reach the dense loss."]
     else:
         result = benchmark.result(best.name)
-        lines = [_explain_choice(best, plain, group), _evidence(result, benchmark), *filter(None, [result.caveat])]
+        lines = [
+            _explain_choice(best, plain, group),
+            _describe_benchmark_result(result, benchmark),
+            *filter(None, [result.caveat]),
+        ]
     if best is not in_step:
         other = "no codec" if in_step is plain else in_step.name
         lines.append(
@@ -199,18 +211,19 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "
             "times as fast, with an adaptive optimizer such as AdamW (docs/reference/optimizers.md)."
         )
-    others = [*(row for row in rows[2:] if row not in _candidates(training, rows).values()), *paying]
+    others = [*(row for row in rows[2:] if row not in _auto_candidate_rows(training, rows).values()), *paying]
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)
         lines.append(f"Faster, but not shown to keep the {benchmark.measure}: {prices}.")
-    return "\n".join([*lines, *_densities_needed(training, rows, group)])
+    return "\n".join([*lines, *_slow_topk_notes(training, rows, group)])
 
 
 class Choice(NamedTuple):
     """The recommended row of the report, `best`, and the rows that it is compared with.
 
-    plain: dense float32. in_step: the best row that synchronizes in every step. paying: the local methods that are
-    clearly faster.
+    plain: the row of dense float32.
+    in_step: the best row among those that synchronize in every step.
+    paying: the rows of the local-update methods that are clearly faster than `in_step`.
     """
 
     plain: Row
@@ -220,10 +233,10 @@ class Choice(NamedTuple):
 
 
 def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group: Group) -> Choice:
-    plain, compute, candidates = rows[0], training.compute, _candidates(training, rows)
+    plain, compute, candidates = rows[0], training.compute, _auto_candidate_rows(training, rows)
     is_slow = not group.memory and plain.seconds > WORTHWHILE[4] * min(row.seconds for row in candidates.values())
     steps = {name: training.step(row) for name, row in candidates.items()}
-    in_step = candidates[best_of(steps, _extra_steps(group))] if is_slow else plain
+    in_step = candidates[best_of(steps, _extra_steps_by_codec(group))] if is_slow else plain
     # A local method changes the course of training, so it needs both a network link and a clearly shorter step.
     paying = [
         row
@@ -234,16 +247,16 @@ def choice(training: Training, rows: Sequence[Row], local: Sequence[Row], group:
     return Choice(plain, in_step, paying, best if training.allows_local else in_step)
 
 
-def _encoder_count(group: Group) -> int:
+def _encoding_rank_count(group: Group) -> int:
     return group.nodes if group.nodes > 1 else group.ranks
 
 
-def _extra_steps(group: Group) -> Mapping[str, float]:
-    return extra_steps_on(_encoder_count(group))
+def _extra_steps_by_codec(group: Group) -> Mapping[str, float]:
+    return extra_steps_on(_encoding_rank_count(group))
 
 
-def _candidates(training: Training, rows: Sequence[Row]) -> dict[str, Row]:
-    """Returns the rows among which codec="auto" chooses, keyed by its names for them."""
+def _auto_candidate_rows(training: Training, rows: Sequence[Row]) -> dict[str, Row]:
+    """Returns the rows of the codecs among which codec="auto" would choose, keyed by the names that "auto" uses."""
     shapes = [(s[0], math.prod(s[1:])) for bucket in training.buckets if bucket.compressed for s in bucket.shapes]
     names = {row: CANDIDATES.get(training.codecs[row.name], "") for row in rows[2:]}
     allowed = EXTRA_STEPS | FACTORED if factors_suit(shapes) else EXTRA_STEPS
@@ -251,7 +264,7 @@ def _candidates(training: Training, rows: Sequence[Row]) -> dict[str, Row]:
 
 
 def _why_no_codec(training: Training, rows: Sequence[Row]) -> str:
-    plain, *candidates = _candidates(training, rows).values()
+    plain, *candidates = _auto_candidate_rows(training, rows).values()
     if rows[0].exposed == 0:
         return f"Use no codec: {DENSE} takes {duration(rows[0].seconds)} and is hidden behind the compute."
     advice = f"Use no codec: {plain.name} takes {duration(plain.exposed)} per step"
@@ -277,7 +290,7 @@ def _explain_choice(best: Row, plain: Row, group: Group) -> str:
     )
 
 
-def _evidence(result: Result, benchmark: Benchmark) -> str:
+def _describe_benchmark_result(result: Result, benchmark: Benchmark) -> str:
     fewer = f", with {result.ratio:g} times fewer bytes" if result.ratio else ""
     return (
         f"It kept the {benchmark.measure} of {benchmark.task}, trained with {benchmark.optimizer}: "
@@ -285,7 +298,7 @@ def _evidence(result: Result, benchmark: Benchmark) -> str:
     )
 
 
-def _densities_needed(training: Training, rows: Sequence[Row], group: Group) -> Iterator[str]:
+def _slow_topk_notes(training: Training, rows: Sequence[Row], group: Group) -> Iterator[str]:
     for row in rows[2:]:
         codec = training.codecs[row.name]
         if isinstance(codec, TopK) and not codec.scheduled() and row.seconds >= min(r.seconds for r in rows[:2]):

@@ -19,8 +19,10 @@ PAIRWISE = "pairwise needs a connection to every rank; connection setup and CPU 
 class Prediction(NamedTuple):
     """The predictions for one number of ranks.
 
-    codecs: those that run on that many ranks. refused: why the others do not. algorithms: the seconds per step of dense
-    float32 with each algorithm. best: the name of the recommended row.
+    codecs: the codecs that can run on that many ranks.
+    refused: the error message for each codec that cannot.
+    algorithms: the seconds per step of dense float32 with each allreduce algorithm.
+    best: the name of the recommended row.
     """
 
     group: Group
@@ -37,7 +39,7 @@ class Prediction(NamedTuple):
     def fastest(self) -> tuple[str, float]:
         """Returns the fastest algorithm for dense float32 and its seconds.
 
-        The default wins unless another gains 1 %.
+        The default algorithm is returned unless another is more than 1 % faster.
         """
         default = self.rows[0].algorithm, self.rows[0].seconds
         faster = [each for each in self.algorithms.items() if each[1] < 0.99 * default[1]]
@@ -76,7 +78,7 @@ def predict(training: Training, group: Group) -> Prediction:
 
 
 def notes(prediction: Prediction) -> list[str]:
-    """Returns the notes below the table of one group."""
+    """Returns the notes to print below the table for one world size: codecs that cannot run, and a faster algorithm."""
     name, seconds = prediction.fastest()
     lines = [f"{codec} does not run: {why}" for codec, why in prediction.refused.items()]
     if seconds < prediction.rows[0].seconds:

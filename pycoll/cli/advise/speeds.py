@@ -52,7 +52,8 @@ def group_of(comm: Any, seconds: float) -> Group:
 def _measure_with_single_host_sites(comm: Any, sites: tuple[int, ...], seconds: float) -> Group:
     """Measures the topology of a job in which some site consists of a single host.
 
-    The Group then includes all hosts, and not only as many from each site as the smallest site has.
+    The result counts every host as a node. For other jobs with sites, group_of() counts only as many ranks in each site
+    as the smallest site has.
     """
     rails = min(Counter(node_of(comm)).values())
     inside = _measure_node_copies(comm, comm.split(node_of(comm)[comm.rank], comm.rank), seconds) if rails > 1 else 0.0
@@ -98,7 +99,7 @@ def link_of(comm: Any, seconds: float) -> Link:
 
 
 def _allgather_rounds(ranks: int, algo: str) -> int:
-    """Returns how many latencies a short allgather takes."""
+    """Returns the number of sequential message rounds in a short allgather, each of which costs one link latency."""
     schedule = record(Call(1, "u8", algo=algo, kind="allgather"), Group(Link(0.0, math.inf, math.inf), ranks))
     return round(schedule.timing(1.0, math.inf, math.inf, 0.0, Speed(0.0).tasks(0.0))[0])
 
@@ -154,7 +155,11 @@ def add_speed(comm: Any, seconds: float) -> float:
 
 
 def _measure_local_allreduce(comm: Any, alone: Any, codec: Codec, x: Any, seconds: float) -> float:
-    """Returns the seconds per element of an allreduce on one rank, which does all work but the communication."""
+    """Returns the seconds per element of a compressed allreduce without its communication.
+
+    comm: the whole job, whose ranks all measure at once.
+    alone: a communicator of this rank only, on which the allreduce runs.
+    """
     from ...codec.feedback import Feedback
 
     feedback = Feedback(x)
@@ -164,7 +169,10 @@ def _measure_local_allreduce(comm: Any, alone: Any, codec: Codec, x: Any, second
 
 
 def _measure_kernels(comm: Any, codec: Codec, x: np.ndarray, seconds: float) -> Speed:
-    """Measures encoding, decoding and adding, in the collective's segments. Top-k selects from the whole array."""
+    """Measures a codec's encoding, decoding and adding of `x`, in segments of the size that collectives use.
+
+    Top-k is not segmented, since it selects from the whole array.
+    """
     step = x.size if isinstance(codec, TopK) else SEGMENT
     parts = [slice(begin, min(begin + step, x.size)) for begin in range(0, x.size, step)]
     residual, out = np.zeros_like(x), np.zeros_like(x)

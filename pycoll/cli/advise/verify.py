@@ -1,4 +1,4 @@
-"""Measures what `pycoll advise` predicted: the same buckets, with each codec."""
+"""Runs the allreduces that `pycoll advise` has predicted, with the same buckets and codecs, and times them."""
 
 import importlib.util
 import statistics
@@ -22,12 +22,16 @@ def verified(
     random = np.random.default_rng(comm.rank)
     gradients = [random.standard_normal(bucket.count, np.float32) for bucket in buckets]
     return [
-        row._replace(measured=_measure(comm, _step(comm, row.name, codecs.get(row.name), buckets, gradients), seconds))
+        row._replace(
+            measured=_measure_step_seconds(
+                comm, _make_step_function(comm, row.name, codecs.get(row.name), buckets, gradients), seconds
+            )
+        )
         for row in rows
     ]
 
 
-def _measure(comm: Any, step: Callable[[], None] | None, seconds: float) -> float | None:
+def _measure_step_seconds(comm: Any, step: Callable[[], None] | None, seconds: float) -> float | None:
     if step is None:
         return None
     step()
@@ -36,7 +40,7 @@ def _measure(comm: Any, step: Callable[[], None] | None, seconds: float) -> floa
     return slowest(comm, statistics.median(time_batch(comm, step, 1) for _ in range(steps)))
 
 
-def _step(
+def _make_step_function(
     comm: Any, name: str, codec: Codec | None, buckets: Sequence[Bucket], gradients: Sequence[np.ndarray]
 ) -> Callable[[], None] | None:
     calls = []

@@ -28,10 +28,10 @@ def of_parameters(count: int) -> list[Bucket]:
 
 def of_bytes(sizes: Sequence[float], *, is_given: bool = True) -> list[Bucket]:
     """Returns one bucket for each size in bytes."""
-    return [Bucket(tuple(_matrices(max(1, int(size) // 4))), is_given=is_given) for size in sizes]
+    return [Bucket(tuple(_matrix_shapes(max(1, int(size) // 4))), is_given=is_given) for size in sizes]
 
 
-def _matrices(count: int) -> Iterator[tuple[int, ...]]:
+def _matrix_shapes(count: int) -> Iterator[tuple[int, ...]]:
     whole, rest = divmod(count, SIDE * SIDE)
     yield from [(SIDE, SIDE)] * whole
     if rest >= SIDE:
@@ -43,7 +43,9 @@ def _matrices(count: int) -> Iterator[tuple[int, ...]]:
 def of_script(where: str) -> tuple[list[Bucket], str | None]:
     """Returns DistributedOptimizer's buckets for the model that script.py:function makes, and the optimizer's name.
 
-    The name is that of its class, or None unless the function returns an optimizer too.
+    where: the value of --from, such as "script.py:function".
+
+    The optimizer's name is its class name, or None if the function returns only a model.
     """
     path, _, function = where.rpartition(":")
     script = Path(os.path.expanduser(path))  # noqa: PTH111 (Path's raises for an unknown user)

@@ -83,7 +83,7 @@ def _print_note(sentence: str) -> None:
 def measure(bench: Bench, more: Sequence[argparse.Namespace] = ()) -> int:
     """Measures all sizes, prints the table, and returns 1 if a result was wrong.
 
-    more: the options of further passes over the sizes, in the same table.
+    more: options for further passes over the sizes, such as with another dtype. Their rows go into the same table.
     """
     args, is_first_rank = bench.arguments, bench.comm.rank == 0
     environment = environment_of(bench) | {"hosts": bench.comm.hosts, "mpi_network": describe_mpi()}

@@ -70,7 +70,8 @@ class Case:
     def mpi_buffer(self, array: Any, whole: Any) -> Any:
         """Returns the buffer to pass to mpi4py for `array`: MPI.IN_PLACE in an in-place case, and otherwise the array.
 
-        whole: the call's other array, which contains `array` in an in-place case. If it is None, the result is `array`.
+        whole: the call's other array, which contains `array` in an in-place case. If `whole` is None, as on a rank that
+            is not the root, `array` is always returned.
         """
         from mpi4py import MPI
 
@@ -88,14 +89,15 @@ class Case:
 class Collective:
     """The description of a collective that the harness needs in order to run and check it.
 
-    counts: elements of this rank's input and of its separate output; None for no such array (0 is an empty one).
+    counts: given a case, returns the lengths of this rank's input array and of its separate output array. None means
+        that there is no such array, and 0 that it is empty.
     pycoll, mpi: given a case and the two arrays, return a function without arguments that runs the collective once, in
         place if there is no output array.
-    pieces: what this rank's result must be.
+    pieces: given a case, returns the parts of this rank's expected result.
     busbw: given the number of ranks, returns the ratio of bus bandwidth to algorithm bandwidth.
-    placements: which of in-place and out-of-place it supports, the default first. In place, the smaller of two arrays
-        is a part of the larger.
-    messages: how many messages a call transfers one after the other. Times are reported for one of them.
+    placements: which of in-place and out-of-place the collective supports, the default first. In place, the smaller of
+        two arrays is a part of the larger.
+    messages: given a case, returns how many messages a call transfers one after the other. Times are per message.
     """
 
     name: str

@@ -1,7 +1,8 @@
 """Checks a compressed collective, and measures its error.
 
 Many codecs have no error bound. But with error feedback every codec keeps what it loses in the ranks' residuals, so the
-result plus the residuals must be the exact result, apart from rounding. An uncompressed collective adds them up.
+result plus the residuals must be the exact result, apart from rounding. The ranks' residuals are combined by running
+the same collective on them without compression.
 """
 
 import math
@@ -17,10 +18,14 @@ from .case import UNIT, Case, Collective, fill, on_host, oracle
 def check_compressed(
     case: Case, collective: Collective, call: Callable[..., Any], send: Any, result: Any
 ) -> tuple[int, int, float, float]:
-    """Returns this rank's wrong and checked elements and largest error, and all ranks' relative error. Collective."""
+    """Runs a compressed collective and checks its result. Collective.
+
+    Returns this rank's number of wrong elements, number of checked elements and largest absolute error, and then the
+    relative error over all ranks in the Euclidean norm.
+    """
     feedback = Feedback(send)
     call(step=0, feedback=feedback)
-    lost = _uncompressed(case, collective, on_host(feedback.residual))
+    lost = _run_uncompressed(case, collective, on_host(feedback.residual))
     # The call that is timed has no feedback. With the same step it must lose the same.
     fill(case, send)
     call(step=0)
@@ -36,7 +41,7 @@ def check_compressed(
     return wrong, checked, worst, math.sqrt(squares[0] / squares[1]) if squares[1] else 0.0
 
 
-def _uncompressed(case: Case, collective: Collective, residual: np.ndarray) -> np.ndarray:
+def _run_uncompressed(case: Case, collective: Collective, residual: np.ndarray) -> np.ndarray:
     plain = Case(case.comm, None, case.count, "float32", case.op)
     count = collective.counts(plain)[1]
     out = None if count is None else np.empty(count, np.float32)

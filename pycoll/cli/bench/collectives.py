@@ -7,22 +7,22 @@ from typing import Any
 from .case import IN_PLACE, OUT_OF_PLACE, Case, Collective, Piece
 
 
-def _all_chunks(case: Case, source: int = 0) -> list[Piece]:
+def _expected_chunks_of_all_ranks(case: Case, source: int = 0) -> list[Piece]:
     return [Piece(case.share, begin=rank * case.share, source=source, of=rank) for rank in range(case.size)]
 
 
-def _allreduce(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
+def _allreduce_call(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
     # Defaults are not named, as in most programs.
     op, out = [] if case.op == "sum" else [case.op], {} if recv is None else {"out": recv}
     return partial(case.comm.allreduce, send, *op, **out, **case.options)
 
 
-def _mpi_allreduce(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
+def _mpi_allreduce_call(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
     recv = send if recv is None else recv
     return partial(case.mpi.Allreduce, case.mpi_buffer(send, recv), recv, case.mpi_op)
 
 
-def _mpi_reduce_scatter(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
+def _mpi_reduce_scatter_call(case: Case, send: Any, recv: Any) -> Callable[[], Any]:
     whole = send if case.placement == IN_PLACE else recv
     return partial(case.mpi.Reduce_scatter_block, case.mpi_buffer(send, recv), whole, case.mpi_op)
 
@@ -33,8 +33,11 @@ def _broadcast_counts(case: Case) -> tuple[int | None, int | None]:
     return case.count, None
 
 
-def _broadcast(broadcast: Callable[..., Any], root: int, send: Any, recv: Any) -> Callable[[], Any]:
-    """Returns the broadcast call. It takes only one array, so out of place the root first copies its input there."""
+def _broadcast_call(broadcast: Callable[..., Any], root: int, send: Any, recv: Any) -> Callable[[], Any]:
+    """Returns a function that runs the broadcast once.
+
+    A broadcast takes only one array, so in an out-of-place case the root first copies `send` into `recv`.
+    """
     call = partial(broadcast, send if recv is None else recv, root)
     if send is None or recv is None:
         return call
@@ -49,8 +52,8 @@ def _broadcast(broadcast: Callable[..., Any], root: int, send: Any, recv: Any) -
 ALLREDUCE = Collective(
     name="allreduce",
     counts=lambda case: (case.count, case.count if case.placement == OUT_OF_PLACE else None),
-    pycoll=_allreduce,
-    mpi=_mpi_allreduce,
+    pycoll=_allreduce_call,
+    mpi=_mpi_allreduce_call,
     pieces=lambda case: [Piece(case.count)],
     busbw=lambda ranks: 2 * (ranks - 1) / ranks,
     reduces=True,
@@ -62,7 +65,7 @@ REDUCE_SCATTER = Collective(
     name="reduce_scatter",
     counts=lambda case: (case.count, case.share),
     pycoll=lambda case, send, recv: partial(case.comm.reduce_scatter, send, recv, case.op, **case.options),
-    mpi=_mpi_reduce_scatter,
+    mpi=_mpi_reduce_scatter_call,
     pieces=lambda case: [Piece(case.share, source=case.rank * case.share)],
     busbw=lambda ranks: (ranks - 1) / ranks,
     reduces=True,
@@ -75,7 +78,7 @@ ALLGATHER = Collective(
     counts=lambda case: (case.share, case.count),
     pycoll=lambda case, send, recv: partial(case.comm.allgather, send, recv, **case.options),
     mpi=lambda case, send, recv: partial(case.mpi.Allgather, case.mpi_buffer(send, recv), recv),
-    pieces=_all_chunks,
+    pieces=_expected_chunks_of_all_ranks,
     busbw=lambda ranks: (ranks - 1) / ranks,
     per_rank=True,
     takes_codec=True,
@@ -84,8 +87,10 @@ ALLGATHER = Collective(
 BROADCAST = Collective(
     name="broadcast",
     counts=_broadcast_counts,
-    pycoll=lambda case, send, recv: _broadcast(partial(case.comm.broadcast, **case.options), case.root, send, recv),
-    mpi=lambda case, send, recv: _broadcast(case.mpi.Bcast, case.root, send, recv),
+    pycoll=lambda case, send, recv: _broadcast_call(
+        partial(case.comm.broadcast, **case.options), case.root, send, recv
+    ),
+    mpi=lambda case, send, recv: _broadcast_call(case.mpi.Bcast, case.root, send, recv),
     pieces=lambda case: [Piece(case.count, of=case.root)],
     busbw=lambda ranks: 1,
     has_root=True,
@@ -108,7 +113,7 @@ GATHER = Collective(
     counts=lambda case: (case.share, case.count if case.is_root else None),
     pycoll=lambda case, send, recv: partial(case.comm.gather, send, recv, case.root, **case.options),
     mpi=lambda case, send, recv: partial(case.mpi.Gather, case.mpi_buffer(send, recv), recv, case.root),
-    pieces=lambda case: _all_chunks(case) if case.is_root else [],
+    pieces=lambda case: _expected_chunks_of_all_ranks(case) if case.is_root else [],
     busbw=lambda ranks: (ranks - 1) / ranks,
     per_rank=True,
     has_root=True,
@@ -130,7 +135,7 @@ ALLTOALL = Collective(
     counts=lambda case: (case.count, case.count),
     pycoll=lambda case, send, recv: partial(case.comm.alltoall, send, recv, **case.options),
     mpi=lambda case, send, recv: partial(case.mpi.Alltoall, send, recv),
-    pieces=lambda case: _all_chunks(case, case.rank * case.share),
+    pieces=lambda case: _expected_chunks_of_all_ranks(case, case.rank * case.share),
     busbw=lambda ranks: (ranks - 1) / ranks,
     per_rank=True,
     placements=(OUT_OF_PLACE,),

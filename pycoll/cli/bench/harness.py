@@ -69,13 +69,13 @@ class Bench:
     def measure(self, size: int, placement: str) -> dict[str, Any]:
         collective, arguments = self.collective, self.arguments
         itemsize = 2 if arguments.dtype == "bfloat16" else np.dtype(arguments.dtype).itemsize
-        case = self._case(max(1, size // itemsize) if collective.has_data else 0, placement)
-        contestants = [self._contestant(case, collective.pycoll, *self.memory.arrays(case, collective))]
+        case = self._make_case(max(1, size // itemsize) if collective.has_data else 0, placement)
+        contestants = [self._make_contestant(case, collective.pycoll, *self.memory.arrays(case, collective))]
         if self.peer is not None:
             arrays = self.memory.arrays_for_mpi(case, collective)
-            contestants.append(self._contestant(replace(case, options={}), collective.mpi, *arrays))
+            contestants.append(self._make_contestant(replace(case, options={}), collective.mpi, *arrays))
         ours = contestants[0].timer
-        wire = self._wire_bytes(ours)
+        wire = self._measure_wire_bytes(ours)
         for contestant in contestants:
             contestant.timer.calibrate(arguments)
         for _ in range(arguments.rounds):
@@ -84,7 +84,7 @@ class Bench:
                     fill(case, contestant.source)  # Otherwise sums in place would grow without bound.
                 contestant.timer.run_round()
 
-        times = _times(ours, collective.messages(case))
+        times = _times_per_message(ours, collective.messages(case))
         bandwidth = case.count * itemsize / times["time_us"] / 1e3
         result = {
             "collective": collective.name,
@@ -108,14 +108,14 @@ class Bench:
             ratios = [np.median(b) / np.median(a) for a, b in zip(ours.rounds, theirs.rounds, strict=True)]
             result["peer"] = {
                 "name": "mpi4py",
-                **_times(theirs, collective.messages(case)),
+                **_times_per_message(theirs, collective.messages(case)),
                 "wrong": verdict["wrong"],
                 "max_error": verdict["max_error"],
                 "ratio": float(np.median(ratios)),
             }
         return result
 
-    def _case(self, count: int, placement: str) -> Case:
+    def _make_case(self, count: int, placement: str) -> Case:
         arguments, ranks = self.arguments, self.comm.size
         if self.collective.per_rank:
             count = max(1, count // ranks) * ranks
@@ -125,7 +125,9 @@ class Bench:
         case = Case(self.comm, self.peer, count, arguments.dtype, arguments.op, options)
         return replace(case, root=arguments.root or 0, placement=placement, window=arguments.window or 1)
 
-    def _contestant(self, case: Case, declare: Callable[..., Callable[[], Any]], send: Any, recv: Any) -> Contestant:
+    def _make_contestant(
+        self, case: Case, declare: Callable[..., Callable[[], Any]], send: Any, recv: Any
+    ) -> Contestant:
         timer = Timer(self.comm, declare(case, send, recv), self.memory.synchronize)
         if "codec" in case.options and case.placement == IN_PLACE:
             # A codec's speed depends on the values, and repeated sums in place soon become infinite.
@@ -134,7 +136,11 @@ class Bench:
         return Contestant(timer, send, self._check_first_call(case, timer.call, send, send if recv is None else recv))
 
     def _check_first_call(self, case: Case, call: Callable[[], Any], send: Any, result: Any) -> dict[str, Any]:
-        """Makes the first call, and returns the numbers of wrong and checked elements and the errors over all ranks."""
+        """Calls the collective and verifies its result, unless --no-check is set or there is no data.
+
+        Returns "wrong" and "checked" (numbers of elements), "max_error" and "relative_error", each over all ranks, or
+        None where not measured.
+        """
         relative = None
         if self.arguments.no_check or not self.collective.has_data:
             call()
@@ -154,7 +160,7 @@ class Bench:
             "relative_error": relative,
         }
 
-    def _wire_bytes(self, timer: Timer) -> int:
+    def _measure_wire_bytes(self, timer: Timer) -> int:
         calls = 3
         before = self.comm.stats()["wire_bytes"]
         for _ in range(calls):
@@ -175,6 +181,6 @@ class Bench:
         return float(worst[0])
 
 
-def _times(timer: Timer, messages: int) -> dict[str, float]:
+def _times_per_message(timer: Timer, messages: int) -> dict[str, float]:
     times = {"time_us": timer.time, "p50_us": timer.percentile(50), "p99_us": timer.percentile(99)}
     return {name: us / messages for name, us in times.items()}

@@ -13,7 +13,10 @@ from .case import IN_PLACE, Case, Collective, fill
 
 
 class Memory:
-    """Allocates as the command line asks. Raises InvalidArgument if that names a device which this rank lacks."""
+    """Allocates a benchmark's arrays as --dtype, --device and --symmetric ask.
+
+    Raises InvalidArgument if they need torch, a GPU or pycoll's CUDA module, and this rank lacks it.
+    """
 
     def __init__(self, comm: Communicator, arguments: argparse.Namespace) -> None:
         self._comm, self._symmetric = comm, arguments.symmetric
@@ -36,7 +39,10 @@ class Memory:
         return None if self.gpu is None else self._torch.cuda.get_device_name(self.gpu)
 
     def arrays(self, case: Case, collective: Collective) -> tuple[Any, Any]:
-        """Returns pycoll's filled input and its output, each None if this rank has no such array. Collective."""
+        """Returns the filled input array and the output array for pycoll's call. Collective.
+
+        Either is None if this rank has no such array.
+        """
         allocate = self._allocate_symmetric if self._symmetric else self._allocate
         send, recv = map(allocate, collective.counts(case))
         return _prepare_arrays(case, send, recv, case.rank * case.share if collective.per_rank else 0)

@@ -1,7 +1,7 @@
-"""The command lines of nccl-tests, such as `all_reduce_perf -b 8 -e 128M -f 2 -g 8 -n 20`, in pycoll's terms.
+"""Translates command lines of nccl-tests, such as `all_reduce_perf -b 8 -e 128M -f 2 -g 8 -n 20`, to pycoll's options.
 
-A program's name or an option that only nccl-tests has makes the whole line one of nccl-tests. It then gets that
-program's table and defaults, and -n counts iterations instead of ranks.
+A command line is read as nccl-tests would read it if it has a program name such as all_reduce_perf, or an option that
+only nccl-tests has. It then gets the table and defaults of nccl-tests, and -n counts iterations instead of ranks.
 """
 
 import argparse
@@ -18,10 +18,10 @@ ALL = "all"
 TYPE_NAMES = {"float16": "half", "float32": "float", "float64": "double"}
 _DTYPES = ("int8", "uint8", "int32", "uint32", "int64", "uint64", "float16", "float32", "float64", "bfloat16")
 _OPS = ("sum", "prod", "max", "min", "avg")
-_PROGRAMS = {"all_reduce": "allreduce", "all_gather": "allgather"}
-_MOST_SIZES = 100_000
+_COLLECTIVE_BY_PROGRAM = {"all_reduce": "allreduce", "all_gather": "allgather"}
+_MAX_SIZE_COUNT = 100_000
 # Options without a counterpart here: their names, the value that says what pycoll does anyway, and what that is.
-_WITHOUT_EFFECT = {
+_IGNORED_OPTIONS = {
     "average": ("-a", 3, "times are those of the slowest rank"),
     "parallel_init": ("-p", 0, "each rank is a process"),
     "blocking": ("-z", None, ""),
@@ -43,12 +43,12 @@ class _ProgramName(str):
 
 
 def collective(text: str) -> str:
-    name = _PROGRAMS.get(stem := text.removesuffix("_perf"), stem)
+    name = _COLLECTIVE_BY_PROGRAM.get(stem := text.removesuffix("_perf"), stem)
     return text if name == text else _ProgramName(name)
 
 
 class Ranks(argparse.Action):
-    """The argparse action for the number of ranks. It stores -n apart, since that counts iterations in nccl-tests."""
+    """The argparse action for -n and --ranks. It stores -n as `short_n`, since -n means iterations in nccl-tests."""
 
     def __call__(self, _parser: Any, namespace: argparse.Namespace, count: Any, option: str | None = None) -> None:
         if option == "-n":
@@ -96,7 +96,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("-N", "--run_cycles", help="measure everything N times")
     add("-R", "--local_register", help="1 or more means --symmetric")
     add("-T", "--timeout", type=values.deadline, metavar="S", help="timeout of each operation")
-    for name, (short, _, _) in _WITHOUT_EFFECT.items():
+    for name, (short, _, _) in _IGNORED_OPTIONS.items():
         add(short, f"--{name}", help="accepted, without effect")
 
 
@@ -118,13 +118,15 @@ def translate(args: argparse.Namespace) -> list[str]:
         first = min(32 << 20, args.maxbytes or 32 << 20) if args.minbytes is None else args.minbytes
         last = max(first, 32 << 20) if args.maxbytes is None else args.maxbytes
         sizes = range(first, last + 1, args.stepbytes or 1 << 20)
-        if not 0 < len(sizes) <= _MOST_SIZES:
-            raise InvalidArgument(f"-b {first} and -e {last} give {len(sizes):,} sizes, wanted 1 to {_MOST_SIZES:,}")
+        if not 0 < len(sizes) <= _MAX_SIZE_COUNT:
+            raise InvalidArgument(
+                f"-b {first} and -e {last} give {len(sizes):,} sizes, wanted 1 to {_MAX_SIZE_COUNT:,}"
+            )
         args.sizes, args.minbytes, args.maxbytes, args.stepfactor = list(sizes), None, None, None
         args.stepbytes = sizes.step
     else:
         args.stepbytes = None
-    given = ((option, vars(args)[name], usual, why) for name, (option, usual, why) in _WITHOUT_EFFECT.items())
+    given = ((option, vars(args)[name], usual, why) for name, (option, usual, why) in _IGNORED_OPTIONS.items())
     return [
         f"{option} {value} is ignored: {why}"
         for option, value, usual, why in given

@@ -29,10 +29,10 @@ def parse_sizes(text: str) -> list[int]:
     size, end, step = parse_bytes(first), parse_bytes(last), parse_count(factor[0]) if factor else 2
     if not 1 <= size <= end or step < 2:
         raise argparse.ArgumentTypeError(f"sizes must start at 1 or more and grow by 2 or more, got {text}")
-    return _geometric(size, end, step)
+    return _geometric_sizes(size, end, step)
 
 
-def _geometric(size: int, end: int, factor: int) -> list[int]:
+def _geometric_sizes(size: int, end: int, factor: int) -> list[int]:
     sizes = []
     while size <= end:
         sizes.append(size)
@@ -40,7 +40,7 @@ def _geometric(size: int, end: int, factor: int) -> list[int]:
     return sizes
 
 
-def _iterations(text: str) -> str:
+def _parse_iterations(text: str) -> str:
     if text != "auto" and not (text.isdigit() and int(text) > 0):
         raise argparse.ArgumentTypeError(f'iterations must be "auto" or a positive number, got {text}')
     return text
@@ -84,7 +84,12 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--op", choices=(*OPS, nccl_tests.ALL), default="sum", help="reduction operator (default: sum)")
     add("--algo", type=str.lower, help="force an algorithm, for example ring")
     add("--symmetric", action="store_true", help="allocate with comm.empty(), so that peers read without a copy")
-    add("--iterations", type=_iterations, default="auto", help="calls per size, or auto to fill --seconds (default)")
+    add(
+        "--iterations",
+        type=_parse_iterations,
+        default="auto",
+        help="calls per size, or auto to fill --seconds (default)",
+    )
     add(
         "--seconds",
         type=values.duration,
@@ -108,7 +113,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
 def complete(args: argparse.Namespace) -> None:
     """Fills in the defaults that depend on other options. Raises InvalidArgument where options do not go together."""
     name, benchmark = args.collective, BENCHMARKS[args.collective]
-    args.sizes = _sizes(args)
+    args.sizes = _sizes_to_measure(args)
     args.format = args.format or ("osu" if name in POINT_TO_POINT else "pycoll")
     if args.format == "osu" and name not in POINT_TO_POINT:
         raise InvalidArgument(f"--format osu is for latency and bandwidth, got {name}")
@@ -139,7 +144,7 @@ def has_nccl_tests_sizes(args: argparse.Namespace) -> bool:
     return (args.minbytes, args.maxbytes, args.stepfactor) != (None, None, None)
 
 
-def _sizes(args: argparse.Namespace) -> list[int]:
+def _sizes_to_measure(args: argparse.Namespace) -> list[int]:
     if args.sizes is not None:
         if has_nccl_tests_sizes(args):
             raise InvalidArgument("wanted either --sizes or -b, -e and -f, got both")
@@ -153,7 +158,7 @@ def _sizes(args: argparse.Namespace) -> list[int]:
         raise InvalidArgument(f"wanted sizes with 1 <= -b <= -e, got -b {first} and -e {last}")
     if factor < 2:
         raise InvalidArgument(f"-f {factor}: wanted a factor of at least 2")
-    return _geometric(first, last, factor)
+    return _geometric_sizes(first, last, factor)
 
 
 def _check_codec(args: argparse.Namespace) -> None:

@@ -11,9 +11,10 @@ from ...runtime.messages.agreement import agreement, headline
 
 
 def find_peer(comm: Communicator, arguments: argparse.Namespace) -> tuple[Any, str]:
-    """Returns mpi4py's communicator or None, and the reason if mpi4py should work but does not. Collective.
+    """Returns (mpi4py's world communicator, "") to benchmark against, or (None, reason). Collective.
 
-    Raises InvalidArgument if there is none although --peer asks for it.
+    The reason is "" unless mpi4py is installed and applicable but fails to load the job's MPI.
+    Raises InvalidArgument instead of returning None if the user has passed --peer mpi4py.
     """
     if arguments.peer == "none" or (arguments.peer is None and arguments.format == "nccl-tests"):
         return None, ""
@@ -24,7 +25,7 @@ def find_peer(comm: Communicator, arguments: argparse.Namespace) -> tuple[Any, s
             _check_comparable(comm, arguments)
         expected = True
         with agreement(comm, "bench"):
-            world = _world(comm.size)
+            world = _load_mpi4py_world(comm.size)
     except InvalidArgument as why:
         if arguments.peer:
             raise InvalidArgument(f"--peer mpi4py: {why}") from None
@@ -43,7 +44,7 @@ def _check_comparable(comm: Communicator, arguments: argparse.Namespace) -> None
         raise InvalidArgument("ranks were not started by MPI, or pycoll could not load it")
 
 
-def _world(ranks: int) -> Any:
+def _load_mpi4py_world(ranks: int) -> Any:
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError, OSError) as error:

@@ -9,7 +9,7 @@ import numpy as np
 from .case import OUT_OF_PLACE, Case, Collective, Piece
 
 
-def _ping_pong(case: Case, send: Callable[[], Any], receive: Callable[[], Any]) -> Callable[[], None]:
+def _ping_pong_call(case: Case, send: Callable[[], Any], receive: Callable[[], Any]) -> Callable[[], None]:
     first, second = (send, receive) if case.rank == 0 else (receive, send)
 
     def round_trip() -> None:
@@ -19,20 +19,20 @@ def _ping_pong(case: Case, send: Callable[[], Any], receive: Callable[[], Any]) 
     return round_trip
 
 
-def _window(case: Case, send: Any, recv: Any) -> list[Any]:
-    """Returns the arrays of a window's messages.
+def _window_arrays(case: Case, send: Any, recv: Any) -> list[Any]:
+    """Returns one array for each of the `case.window` messages that are in flight at once.
 
-    Unlike in osu_bw, each receive has its own, as they must not overlap.
+    Unlike in osu_bw, each receive has its own array, since concurrent receives must not overlap in memory.
     """
     if case.rank == 0:
         return [send] * case.window
     return [recv[i * case.count : (i + 1) * case.count] for i in range(case.window)]
 
 
-def _stream(case: Case, send: Any, recv: Any) -> Callable[[], None]:
+def _bandwidth_call(case: Case, send: Any, recv: Any) -> Callable[[], None]:
     comm, other = case.comm, case.next
     start, acknowledge = (comm.send, comm.recv) if case.rank == 0 else (comm.recv, comm.send)
-    arrays, acknowledgement = _window(case, send, recv), np.zeros(1, np.int32)
+    arrays, acknowledgement = _window_arrays(case, send, recv), np.zeros(1, np.int32)
 
     def call() -> None:
         for work in [start(array, other, wait=False) for array in arrays]:
@@ -42,12 +42,12 @@ def _stream(case: Case, send: Any, recv: Any) -> Callable[[], None]:
     return call
 
 
-def _mpi_stream(case: Case, send: Any, recv: Any) -> Callable[[], None]:
+def _mpi_bandwidth_call(case: Case, send: Any, recv: Any) -> Callable[[], None]:
     from mpi4py.MPI import Request
 
     mpi, other = case.mpi, case.next
     start, acknowledge = (mpi.Isend, mpi.Recv) if case.rank == 0 else (mpi.Irecv, mpi.Send)
-    arrays, acknowledgement = _window(case, send, recv), np.zeros(1, np.int32)
+    arrays, acknowledgement = _window_arrays(case, send, recv), np.zeros(1, np.int32)
 
     def call() -> None:
         Request.Waitall([start(array, other, 0) for array in arrays])
@@ -60,10 +60,10 @@ def _mpi_stream(case: Case, send: Any, recv: Any) -> Callable[[], None]:
 LATENCY = Collective(
     name="latency",
     counts=lambda case: (case.count, case.count),
-    pycoll=lambda case, send, recv: _ping_pong(
+    pycoll=lambda case, send, recv: _ping_pong_call(
         case, partial(case.comm.send, send, case.next), partial(case.comm.recv, recv, case.next)
     ),
-    mpi=lambda case, send, recv: _ping_pong(
+    mpi=lambda case, send, recv: _ping_pong_call(
         case, partial(case.mpi.Send, send, case.next, 0), partial(case.mpi.Recv, recv, case.next, 0)
     ),
     pieces=lambda case: [Piece(case.count, of=case.next)],
@@ -76,8 +76,8 @@ LATENCY = Collective(
 BANDWIDTH = Collective(
     name="bandwidth",
     counts=lambda case: (case.count, None) if case.rank == 0 else (None, case.count * case.window),
-    pycoll=_stream,
-    mpi=_mpi_stream,
+    pycoll=_bandwidth_call,
+    mpi=_mpi_bandwidth_call,
     pieces=lambda case: [Piece(case.count, begin=i * case.count, of=0) for i in range(case.window) if case.rank == 1],
     busbw=lambda ranks: 1,
     placements=(OUT_OF_PLACE,),

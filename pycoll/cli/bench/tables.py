@@ -1,6 +1,7 @@
 """The layouts of a benchmark's table: pycoll's own, that of nccl-tests, and that of the OSU Micro-Benchmarks.
 
-A table is made on all ranks, and printed by the first. `rows` gets the results of one size, out of place first.
+All ranks construct the table object, and rank 0 prints it. Its rows() takes the results of one size, with the
+out-of-place result first.
 """
 
 import itertools
@@ -25,40 +26,42 @@ class _Column(NamedTuple):
 
 
 class PycollTable:
-    """The default table, with one row for each size and placement. Options only add columns to it."""
+    """The default table, with one row for each size and placement. Options may add columns, but remove none."""
 
     def __init__(self, bench: Bench) -> None:
         arguments, has_data = bench.arguments, bench.collective.has_data
-        relative = [_Column("relerr", "", 8, lambda r: _error(r["relative_error"], 1))] if arguments.codec else []
+        relative = (
+            [_Column("relerr", "", 8, lambda r: _format_error(r["relative_error"], 1))] if arguments.codec else []
+        )
         self._columns = [
             _Column("size", "B", 11, lambda r: r["bytes"]),
             _Column("count", "elements", 10, lambda r: r["count"]),
             _Column("type", "", 8, lambda r: r["dtype"] if has_data else None),
             _Column("redop", "", 5, lambda r: r["op"]),
-            _Column("time", "us", 10, lambda r: _time(r["time_us"])),
+            _Column("time", "us", 10, lambda r: _format_time(r["time_us"])),
             *relative,
             _Column("algbw", "GB/s", 8, lambda r: f"{r['algbw_gbs']:.2f}"),
             _Column("busbw", "GB/s", 8, lambda r: f"{r['busbw_gbs']:.2f}"),
             _Column("#wrong", "", 7, lambda r: r["wrong"]),
-            _Column("p50", "us", 10, lambda r: _time(r["p50_us"])),
-            _Column("p99", "us", 10, lambda r: _time(r["p99_us"])),
+            _Column("p50", "us", 10, lambda r: _format_time(r["p50_us"])),
+            _Column("p99", "us", 10, lambda r: _format_time(r["p99_us"])),
             _Column("wire", "B", 10, lambda r: r["wire_bytes"]),
-            _Column("error", "", 8, lambda r: _error(r["max_error"], 0)),
+            _Column("error", "", 8, lambda r: _format_error(r["max_error"], 0)),
         ]
         if bench.peer is not None:
-            self._columns.append(_Column("mpi4py", "us", 10, lambda r: _time(r["peer"]["time_us"])))
+            self._columns.append(_Column("mpi4py", "us", 10, lambda r: _format_time(r["peer"]["time_us"])))
             self._columns.append(_Column("ratio", "x", 6, lambda r: f"{r['peer']['ratio']:.2f}"))
         if len(bench.placements) > 1:
             self._columns.append(_Column("placement", "", 12, lambda r: r["placement"]))
 
     def head(self) -> list[str]:
         names, units = [column.name for column in self._columns], [column.unit for column in self._columns]
-        return ["#" + self._line(words)[1:] for words in (names, units)]
+        return ["#" + self._format_line(words)[1:] for words in (names, units)]
 
     def rows(self, results: list[Result]) -> list[str]:
-        return [self._line(column.cell(result) for column in self._columns) for result in results]
+        return [self._format_line(column.cell(result) for column in self._columns) for result in results]
 
-    def _line(self, cells: Iterable[Any]) -> str:
+    def _format_line(self, cells: Iterable[Any]) -> str:
         pairs = zip(cells, self._columns, strict=True)
         return " ".join(f"{'-' if cell is None else cell:>{column.width}}" for cell, column in pairs)
 
@@ -68,15 +71,19 @@ class NcclTestsTable:
 
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
-        self._ranks = bench.comm.allgather_object((os.getpid(), bench.memory.gpu or 0, bench.memory.gpu_name or "CPU"))
+        self._pid_and_device_by_rank = bench.comm.allgather_object(
+            (os.getpid(), bench.memory.gpu or 0, bench.memory.gpu_name or "CPU")
+        )
 
     def head(self) -> list[str]:
         ranks = [
             f"#  Rank {rank:2} Group  0 Pid {pid:6} on {host:>10} device {device:2} [0x00] {name}"
-            for rank, (host, (pid, device, name)) in enumerate(zip(self._bench.comm.hosts, self._ranks, strict=True))
+            for rank, (host, (pid, device, name)) in enumerate(
+                zip(self._bench.comm.hosts, self._pid_and_device_by_rank, strict=True)
+            )
         ]
         return [
-            self._parameters(),
+            self._parameters_line(),
             "#",
             "# Using devices",
             *ranks,
@@ -97,11 +104,12 @@ class NcclTestsTable:
         for result in [*results, first | {"wrong": None}][:2]:
             wrong = "N/A" if result["wrong"] is None else result["wrong"]
             line += (
-                f"  {_time(result['time_us']):>7}  {result['algbw_gbs']:6.2f}  {result['busbw_gbs']:6.2f}  {wrong:>5}"
+                f"  {_format_time(result['time_us']):>7}  {result['algbw_gbs']:6.2f}  "
+                f"{result['busbw_gbs']:6.2f}  {wrong:>5}"
             )
         return [line]
 
-    def _parameters(self) -> str:
+    def _parameters_line(self) -> str:
         a, sizes = self._bench.arguments, self._bench.arguments.sizes
         factor = sizes[1] // max(sizes[0], 1) if len(sizes) > 1 else a.stepfactor or 2
         is_geometric = all(size * factor == following for size, following in itertools.pairwise(sizes))
@@ -120,17 +128,17 @@ class OsuTable:
 
     def head(self) -> list[str]:
         name, unit = ("Latency", "(us)") if self._is_latency else ("Bandwidth", "(MB/s)")
-        return [self._line("# Size", f"{name} {unit}", "Validation", *[f"mpi4py {unit}"] * self._has_peer)]
+        return [self._format_line("# Size", f"{name} {unit}", "Validation", *[f"mpi4py {unit}"] * self._has_peer)]
 
     def rows(self, results: list[Result]) -> list[str]:
         (result,) = results
         both = [result, result["peer"]] if self._has_peer else [result]
         figures = [f"{r['time_us'] if self._is_latency else result['bytes'] / r['time_us']:.2f}" for r in both]
         verdict = "-" if result["wrong"] is None else "Fail" if any(r["wrong"] for r in both) else "Pass"
-        return [self._line(str(result["bytes"]), figures[0], verdict, *figures[1:])]
+        return [self._format_line(str(result["bytes"]), figures[0], verdict, *figures[1:])]
 
     @staticmethod
-    def _line(size: str, *cells: str) -> str:
+    def _format_line(size: str, *cells: str) -> str:
         return f"{size:<10}" + "".join(f"{cell:>18}" for cell in cells)
 
 
@@ -142,19 +150,19 @@ TABLES: dict[str, type[PycollTable | NcclTestsTable | OsuTable]] = {
 
 
 def summary(results: list[Result]) -> list[str]:
-    """Returns the closing lines of nccl-tests, whose average is over all sizes and both placements."""
+    """Returns nccl-tests' closing lines: the number of wrong values, and the mean bus bandwidth of all results."""
     wrong = sum(result["wrong"] or 0 for result in results)
     mean = statistics.fmean(result["busbw_gbs"] for result in results)
     average = np.format_float_positional(mean, 6, fractional=False, trim="0")  # Parsers expect no exponent.
     lines = [f"# Out of bounds values : {wrong} {'FAILED' if wrong else 'OK'}", f"# Avg bus bandwidth    : {average} "]
     if errors := [result["relative_error"] for result in results if result["relative_error"] is not None]:
-        lines.append(f"# Max relative error   : {_error(max(errors), 1)}")
+        lines.append(f"# Max relative error   : {_format_error(max(errors), 1)}")
     return [*lines, "#"]
 
 
-def _time(us: float) -> str:
+def _format_time(us: float) -> str:
     return f"{us:.2f}" if us < 100 else f"{us:.1f}" if us < 10000 else f"{us:.0f}"
 
 
-def _error(error: float | None, decimals: int) -> str | None:
+def _format_error(error: float | None, decimals: int) -> str | None:
     return None if error is None else f"{error:.{decimals}e}" if error else "0"

@@ -1,7 +1,7 @@
-"""Times a call over ranks.
+"""Times a collective call on all ranks.
 
 A *sample* is the time of a batch of back-to-back calls, divided by their number, on the slowest rank. All ranks enter a
-batch through a barrier that is not timed. Batches are long enough for the clock not to count.
+batch through a barrier that is not timed. Batches are long enough that the cost of reading the clock is negligible.
 """
 
 import argparse
@@ -23,7 +23,8 @@ DEVICE_BATCH_NS = 2_000_000  # A batch on a device ends with a synchronization, 
 class Timer:
     """Times one call on all ranks, in rounds of batches.
 
-    synchronize: waits for a device, or is None on the host. reset: runs before each call, and is not timed.
+    synchronize: waits until the GPU is idle; None for arrays in host memory.
+    reset: restores the input before each call, and is not timed.
     """
 
     comm: Communicator

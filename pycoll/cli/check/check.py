@@ -41,8 +41,8 @@ SLOW_INSIDE = 0.25
 class LinkKind(NamedTuple):
     """A set of links that can be compared with each other.
 
-    factor: a link below this fraction of the others' bandwidth is an outlier; with None, no link is. name: returns the
-    label for the rank at one end.
+    factor: a link below this fraction of the other links' bandwidth is an outlier. None turns the comparison off.
+    name: given the rank at one end of a link, returns its label in the report.
     """
 
     title: str
@@ -111,7 +111,10 @@ def main(args: argparse.Namespace) -> int:
 
 
 def measure_ranks(comm: Any, seconds: float) -> tuple[list[ranks.Figures], list[str]]:
-    """Returns each rank's best figures, and a sentence for each outlier. All ranks retry while one seems slow."""
+    """Returns each rank's best compute and memory measurements, and a sentence for each outlier.
+
+    All ranks measure again, up to REPEATS times in all, while any rank seems slow.
+    """
     best = ranks.measure(comm, seconds)
     for _ in range(REPEATS - 1):
         if ranks.are_even(best):

@@ -21,8 +21,10 @@ LOW_MEMORY = 0.25  # A host below this fraction of the median free memory is an 
 class Figures(NamedTuple):
     """The measurements of one rank.
 
-    compute: float32 operations per second. core: the share of a core that it had meanwhile. copy: bytes copied per
-    second. free: bytes of memory that its host, or its cgroup, has left.
+    compute: float32 operations per second.
+    core: the share of a CPU core that the rank got during the compute measurement.
+    copy: bytes of memory copied per second.
+    free: bytes of memory that the rank's host, or its cgroup, has left.
     """
 
     compute: float
@@ -37,7 +39,10 @@ class Figures(NamedTuple):
 
 
 def measure(comm: Any, seconds: float) -> list[Figures]:
-    """Returns the figures of all ranks, in rank order. Each attempt at a figure takes `seconds`. Collective."""
+    """Measures compute and memory on all ranks at once, and returns the results in rank order. Collective.
+
+    seconds: the duration of each attempt at measuring compute. An attempt at measuring copies takes half as long.
+    """
     x = np.full((MATRICES, SIDE, SIDE), 1 / SIDE, np.float32)
     product = np.empty_like(x)
     source, target = np.ones(COPIED, np.uint8), np.ones(COPIED, np.uint8)
@@ -71,13 +76,16 @@ def free_memory() -> float:
 
 
 def are_even(figures: Sequence[Figures]) -> bool:
-    """Returns whether no rank is slow. A slow rank need not be an outlier if all figures are far apart."""
+    """Returns whether every rank computes and copies at least SLOW times as fast as the typical rank.
+
+    This is stricter than odd_ranks(), which may report no outlier if all ranks' speeds are far apart.
+    """
     each = [[f.compute for f in figures], [f.copy for f in figures]]
     return all(min(speeds) >= SLOW * usual_speed(speeds).middle for speeds in each)
 
 
 def odd_ranks(figures: Sequence[Figures], hosts: Sequence[str]) -> list[str]:
-    """Returns a sentence for each figure in which a rank or host is an outlier."""
+    """Returns a sentence for each rank that computes or copies unusually slowly, and each host low on memory."""
     median = "the median" if len(figures) > 2 else "the other"
     found = []
     for rank, (speed, middle) in below(dict(enumerate(f.compute for f in figures)), SLOW).items():

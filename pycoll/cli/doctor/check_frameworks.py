@@ -1,4 +1,4 @@
-"""`pycoll doctor`: whether the adapters work with the installed JAX and Keras."""
+"""`pycoll doctor`: whether pycoll's JAX and Keras integrations work with the installed versions."""
 
 import os
 import subprocess
@@ -24,7 +24,17 @@ print(f"on {keras.backend.backend()}: {pycoll.keras.probe.check()}")
 # A probe is a single process on the CPU, and queries no cloud metadata server.
 _PROBE_ENV = {"WORLD_SIZE": "1", "CUDA_VISIBLE_DEVICES": "", "JAX_PLATFORMS": "cpu"}
 _PROBE_ENV |= {"TPU_SKIP_MDS_QUERY": "1", "NO_GCE_CHECK": "true"}
-_DROPPED_PREFIXES = ("PYCOLL_", "RANK", "LOCAL_", "MASTER_", "OMPI_", "PMI", "SLURM_", "MPITRAMPOLINE_", "TF_CONFIG")
+_DROPPED_ENV_PREFIXES = (
+    "PYCOLL_",
+    "RANK",
+    "LOCAL_",
+    "MASTER_",
+    "OMPI_",
+    "PMI",
+    "SLURM_",
+    "MPITRAMPOLINE_",
+    "TF_CONFIG",
+)
 
 
 def run_checks() -> list[Check]:
@@ -40,7 +50,7 @@ def run_checks() -> list[Check]:
 
 def probe(name: str, version: str, program: str, fix: str, **variables: str) -> Check:
     env = (
-        {key: value for key, value in os.environ.items() if not key.startswith(_DROPPED_PREFIXES)}
+        {key: value for key, value in os.environ.items() if not key.startswith(_DROPPED_ENV_PREFIXES)}
         | _PROBE_ENV
         | variables
     )

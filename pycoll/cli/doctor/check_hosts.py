@@ -34,7 +34,7 @@ def run_checks(entries: Sequence[Host], ssh: str) -> list[Check]:
 
 
 def run_ranks(hosts: Sequence[Host], ssh: str) -> tuple[str, str]:
-    """Runs hosts_rank.py on the hosts, and returns the ranks' output and the launcher's and remote shells' errors."""
+    """Runs hosts_rank.py on each host through `pycoll run`, and returns that command's standard output and error."""
     host_list = ",".join(str(Host(host.name, 1)) for host in hosts)
     command = [sys.executable, "-m", "pycoll.cli", "run", "--quiet", f"--ssh={ssh}", "--hosts", host_list]
     command += ["-m", "pycoll.cli.doctor.hosts_rank", *(host.address for host in hosts)]

@@ -58,7 +58,10 @@ if world.rank == 0:
 
 
 def ask(mpi: Mpi, extra: dict[str, str]) -> dict | str:
-    """Runs the probe on two ranks, and returns rank 0's facts about its MPI, or the last line of the error."""
+    """Runs the PROBE script on two ranks, and returns what rank 0 reports about its MPI, or an error line as a string.
+
+    extra: environment variables for the ranks.
+    """
     placement = Placement(2, 2, len(machine.cores()), bind="none")
     with tempfile.NamedTemporaryFile("w", suffix=".py") as script:
         script.write(PROBE)
@@ -86,7 +89,8 @@ def run_checks() -> list[Check]:
 def launcher(mpi: Mpi) -> Check:
     """Checks that mpirun belongs to a known MPI family.
 
-    No version is rejected as too old, since a derivative reports its ancestor's version. Real ranks test it instead.
+    No version is rejected as too old, since a derived MPI reports the version of the MPI that it is based on. library()
+    tests it with real ranks instead.
     """
     found = f"{mpi} at {mpi.mpirun}"
     if mpi.vendor not in PACKAGES:
@@ -143,7 +147,8 @@ def library(mpi: Mpi) -> list[Check]:
 def network(mpi: Mpi, found: str, probe_env: dict[str, str]) -> Check:
     """Checks that MPI uses this machine's fast network adapters.
 
-    found: the network that two ranks of `pycoll run` have selected. probe_env: the variables that they ran with.
+    found: a description of the network that MPI selected for the two probe ranks.
+    probe_env: the extra environment variables that those ranks ran with.
     """
     name, adapters = "MPI network", ", ".join(fast_adapters())
     if not (adapters and lacks_rdma(found)):

@@ -1,4 +1,4 @@
-"""`pycoll doctor`: starts ranks as `pycoll run` does, so that it fails where that would."""
+"""`pycoll doctor`: starts two ranks with `pycoll run`, to find out whether launching works on this machine."""
 
 import os
 import subprocess
@@ -23,7 +23,10 @@ def run_checks() -> list[Check]:
 
 
 def remedy() -> str:
-    """Returns the smallest change that lets ranks start, which it finds by trial."""
+    """Returns a shell command that should make `pycoll run` work.
+
+    It retries without the user's pycoll variables and then with --launcher env, and otherwise suggests reinstalling.
+    """
     settings = [name for name in (*NAMES, *REMOVED) if name in os.environ]
     for without in [[name] for name in settings] + [settings] * (len(settings) > 1):
         if not attempt(without):

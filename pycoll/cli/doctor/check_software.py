@@ -28,7 +28,10 @@ PIP = ("uv pip install --python {}" if _USES_UV else "{} -m pip install").format
 
 
 def reinstall(*options: str) -> str:
-    """Returns the command that reinstalls pycoll from where it came. Build `options` make it build from source."""
+    """Returns the command that reinstalls pycoll from the folder, repository or archive that it was installed from.
+
+    options: extra arguments for pip. With any, pycoll is built from source even if it was installed from a wheel.
+    """
     origin: dict = {}
     with suppress(importlib.metadata.PackageNotFoundError):
         origin = json.loads(importlib.metadata.distribution(DISTRIBUTION).read_text("direct_url.json") or "{}")

@@ -32,8 +32,9 @@ IP_MTU, IPV6_MTU = 14, 24
 class End(NamedTuple):
     """One host's end of the route to another host.
 
-    mtu: that of the route, or None if unknown. is_direct: the route has no router. buffers: the most bytes that a TCP
-    connection can have in flight there.
+    mtu: the route's MTU, or None if unknown.
+    is_direct: whether the other host is reached without a router.
+    buffers: the most bytes that this host's TCP buffers let a connection have in flight.
     """
 
     mtu: int | None
@@ -44,8 +45,9 @@ class End(NamedTuple):
 class Route(NamedTuple):
     """The measurements of the route from the first host to another.
 
-    latency: one-way seconds. there, back: bytes per second to the other host, and from it. offset: seconds by which the
-    other's clock is ahead.
+    latency: one-way seconds.
+    there, back: bytes per second to the other host, and from it.
+    offset: seconds by which the other host's clock is ahead.
     """
 
     first: End
@@ -73,9 +75,9 @@ def end_towards(address: str) -> End:
 
 
 def data_address(rank: int) -> str:
-    """Returns this host's address on the data network, or "" on rank 0 if that is the rendezvous address.
+    """Returns this host's IP address on the network that carries the ranks' data. "" on rank 0 means MASTER_ADDR.
 
-    Host names are of no use here, since a host's own name may mean nothing to the others.
+    Host names are of no use here, since other hosts may be unable to resolve the name that a host has for itself.
     """
     settings = Settings.from_environment()
     if interfaces := settings.interface or ",".join(settings.interfaces):

@@ -1,4 +1,7 @@
-"""`pycoll keys data` and `pycoll keys rekey`: keys for encrypt=. See docs/reference/security.md."""
+"""`pycoll keys data` and `pycoll keys rekey`: create and replace the keys that encrypt snapshots and federated states.
+
+Programs pass such a key file as encrypt=. See docs/reference/security.md.
+"""
 
 import argparse
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The actions of `pycoll keys` for an authority and its certificates."""
+"""The subcommands of `pycoll keys` that create a certificate authority, and issue, revoke and show certificates."""
 
 import argparse
 import os
@@ -20,7 +20,7 @@ from ...runtime.security.chains import chain_error
 from ...runtime.security.rank_guard import Sources, guard_of_caller
 from ..error import CommandError
 
-_MOST_DAYS = 36500
+_MAX_VALIDITY_DAYS = 36500
 
 
 def add_parsers(actions: argparse._SubParsersAction) -> None:
@@ -31,7 +31,7 @@ def add_parsers(actions: argparse._SubParsersAction) -> None:
 
     add = action("ca", make_authority)
     add("folder", type=Path, help="folder for the key and certificate")
-    add("--days", type=_days, default=3650, help="validity in days (default: 3650)")
+    add("--days", type=_parse_days, default=3650, help="validity in days (default: 3650)")
     add = action("request", request)
     add("folder", type=Path, help="the folder that the party will use as PYCOLL_IDENTITY")
     add("--party", required=True, metavar="NAME", help="the name to put in the certificate")
@@ -48,7 +48,7 @@ def add_parsers(actions: argparse._SubParsersAction) -> None:
             choices=ROLES,
             help="member for a job's ranks or a federation's server (default: the party's last role, else client)",
         )
-        add("--days", type=_days, default=90, help="validity in days (default: 90)")
+        add("--days", type=_parse_days, default=90, help="validity in days (default: 90)")
         add("--new-key", action="store_true", help="sign even if the party has a certificate for another key")
     add = action("revoke", revoke)
     add("target", metavar="PARTY|FILE", help=f"a party's name, to revoke all its certificates, or one {CERTIFICATE}")
@@ -76,7 +76,7 @@ def sign(args: argparse.Namespace) -> None:
     if not csr.is_signature_valid:
         raise CommandError(f"{path} is not signed by its own key, wanted a request as `pycoll keys request` writes it")
     party = certificates.check_party("keys", certificates.attribute(csr, NameOID.COMMON_NAME))
-    ca_folder, authority = _authority(args.ca)
+    ca_folder, authority = _load_authority(args.ca)
     if ca_folder:
         _check_key(ca_folder, party, certificates.fingerprint(csr.public_key()), is_new=args.new_key)
     role = args.role or _default_role(ca_folder, authority, csr, path.parent / CERTIFICATE)
@@ -92,7 +92,7 @@ def sign(args: argparse.Namespace) -> None:
 
 def issue(args: argparse.Namespace) -> None:
     """request and sign in one step, if the CA is on the party's machine"""
-    _authority(args.ca)  # An invalid CA must fail before the party's folder is created.
+    _load_authority(args.ca)  # An invalid CA must fail before the party's folder is created.
     args.request = _write_request(args.folder, args.party)
     sign(args)
 
@@ -154,7 +154,7 @@ def _write_request(folder: Path, party: str) -> Path:
     return folder / REQUEST
 
 
-def _authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
+def _load_authority(folder: Path | None) -> tuple[AuthorityFolder | None, Authority]:
     if folder:
         ca_folder = AuthorityFolder(folder)
         return ca_folder, ca_folder.authority
@@ -168,11 +168,11 @@ def _describe(certificate: Any) -> str:
     return f"{certificates.identity_of(certificate)} until {certificates.moment(certificate.not_valid_after_utc)}"
 
 
-def _days(text: str) -> float:
+def _parse_days(text: str) -> float:
     try:
         days = float(text)
     except ValueError:
         days = 0
-    if not 0 < days <= _MOST_DAYS:
-        raise argparse.ArgumentTypeError(f"{text}: wanted a number of days above 0, and at most {_MOST_DAYS}")
+    if not 0 < days <= _MAX_VALIDITY_DAYS:
+        raise argparse.ArgumentTypeError(f"{text}: wanted a number of days above 0, and at most {_MAX_VALIDITY_DAYS}")
     return days

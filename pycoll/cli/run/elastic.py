@@ -18,8 +18,10 @@ TRIES = 5  # failures in a row, after which no more are started
 class Elastic:
     """The limits of an elastic job, and the state of its restarts.
 
-    least: the ranks that must remain, or 0 if none may be lost. most: the ranks that may run at once, or 0 if none is
-    restarted. start: starts a process, given its number and the addresses at which it may ask to join.
+    least: the number of ranks that must remain, or 0 if none may be lost.
+    most: the number of ranks that may run at once, or 0 if none is restarted.
+    start: starts a replacement rank, given its index among the processes and the comma-separated addresses at which it
+        may ask to join.
     """
 
     least: int = 0
@@ -53,7 +55,11 @@ class Elastic:
     def replace(
         self, folder: Path, processes: list[subprocess.Popen], ended: Collection[int], excluded: Collection[int]
     ) -> int | None:
-        """Starts a replacement if ranks are missing and members admit new ones. Returns its index in `processes`."""
+        """Starts a replacement for a lost rank, and returns its index in `processes`, or None if none was started.
+
+        No rank is started during the back-off after failed starts, or while no running rank has published a join
+        address.
+        """
         missing = len(processes) - len(ended) < self.most and ended
         if not self.start or not missing or self.gives_up or time.monotonic() < self.next:
             return None

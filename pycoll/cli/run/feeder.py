@@ -1,7 +1,8 @@
-"""Feeds rank 0, on its host, the standard input that `pycoll run` sends, and reports how much the rank has read.
+"""Runs on rank 0's host, and passes the standard input that `pycoll run` sends in chunks on to that rank.
 
-Chunks count from 1. "input K" asks for chunk K once the rank has read all before it, and "read K N" says that the rank
-has ended after N bytes of chunk K. rank.sh runs this file under mpirun, so it imports nothing of pycoll.
+It sends two messages back. "input K" asks for chunk K, counted from 1, once the rank has read all earlier chunks. "read
+K N" says that the rank has ended after N bytes of chunk K. rank.sh runs this file under mpirun, so it imports nothing
+of pycoll.
 """
 
 import base64
@@ -16,23 +17,24 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-_PAGE = 4096  # A pipe of this size has room only when it is empty.
+_PAGE_BYTES = 4096  # A pipe of this size has room only when it is empty.
 
 
 class Feeder:
     """Copies chunks of input into the rank's pipe, and requests each chunk once the rank has read the previous one.
 
-    pipe: the write end of the rank's input. write: appends bytes to the output, which leads to `pycoll run`.
+    pipe: the write end of the rank's standard input.
+    write: writes bytes to an output stream that `pycoll run` reads; it carries the requests.
     """
 
     def __init__(self, pipe: int, write: Callable[[bytes], object]) -> None:
         self._pipe, self._write = pipe, write
         self._chunks: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._count = self._written = 0  # the present chunk, and its bytes that have gone into the pipe
+        self._chunk_number = self._chunk_bytes_written = 0  # the present chunk, and its bytes put into the pipe
         self._has_ended = False
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PAGE)
-        threading.Thread(target=self._copy, daemon=True).start()
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PAGE_BYTES)
+        threading.Thread(target=self._copy_chunks_to_pipe, daemon=True).start()
 
     def put(self, encoded: str) -> None:
         """Queues a base64-encoded chunk. An empty chunk ends the input."""
@@ -44,14 +46,14 @@ class Feeder:
             if not self._has_ended:
                 self._has_ended = True
                 unread = int.from_bytes(fcntl.ioctl(self._pipe, termios.FIONREAD, bytes(4)), sys.byteorder)
-                self._report(f"read {self._count} {self._written - unread}")
+                self._report(f"read {self._chunk_number} {self._chunk_bytes_written - unread}")
                 os.close(self._pipe)
 
     def _report(self, text: str) -> None:
         """Sends a message to `pycoll run` twice, since mpirun may split it and insert another rank's output."""
         self._write(2 * f"\x1epycoll-run {text};\n".encode())
 
-    def _copy(self) -> None:
+    def _copy_chunks_to_pipe(self) -> None:
         poller, remaining = select.poll(), b""
         poller.register(self._pipe, select.POLLOUT)
         with suppress(OSError):  # The rank has closed its input.
@@ -60,11 +62,11 @@ class Feeder:
                     if self._has_ended:
                         return
                     if remaining:
-                        self._written += os.write(self._pipe, remaining[:_PAGE])
-                        remaining = remaining[_PAGE:]
+                        self._chunk_bytes_written += os.write(self._pipe, remaining[:_PAGE_BYTES])
+                        remaining = remaining[_PAGE_BYTES:]
                         continue
-                    self._count, self._written = self._count + 1, 0
-                    self._report(f"input {self._count}")
+                    self._chunk_number, self._chunk_bytes_written = self._chunk_number + 1, 0
+                    self._report(f"input {self._chunk_number}")
                 if not (remaining := self._chunks.get()):
                     break
         self.finish()

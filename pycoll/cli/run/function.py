@@ -1,4 +1,4 @@
-"""`pycoll.launch(function, n)`: `pycoll run` for a function. Run as a module, this is one of its ranks."""
+"""`pycoll.launch(function, n)`: runs a Python function on n ranks. Each rank runs this file as its main module."""
 
 import codecs
 import io
@@ -75,7 +75,7 @@ def write_pickle(path: Path, pickled: bytes) -> None:
 
 
 def read_pickle(path: Path) -> Any:
-    """Unpickles a file of write_pickle(). Raises InvalidArgument first if the file is damaged."""
+    """Unpickles a file that write_pickle() wrote. Raises InvalidArgument, without unpickling, on a wrong checksum."""
     with path.open("rb") as file:
         crc, pickled = file.read(4), file.read()
     if crc != zlib.crc32(pickled).to_bytes(4, "little"):
@@ -120,9 +120,10 @@ def _exception_of_failure(folder: Path) -> BaseException:
 
 
 def _pickle_main_in_full() -> None:
-    """Lets multiprocessing send the caller's classes and functions to a rank's workers, and their instances back.
+    """Makes multiprocessing pickle the classes and functions of the caller's `__main__` by value, like cloudpickle.
 
-    It would send their names, but the main module of a rank, and so of a spawned worker, is this one.
+    A rank can then send them to its worker processes, and get their instances back. By default only their names are
+    sent, and the lookup would fail because `__main__` in a rank and its spawned workers is this module.
     """
 
     def reducer_override(pickler: Any, value: Any) -> Any:

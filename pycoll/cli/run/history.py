@@ -20,9 +20,9 @@ VERSION = 1  # of a line; one without a version is of version 1
 
 
 class History:
-    """A log of a job's events, which is written to `files` and to the file `named` by the user.
+    """A log of a job's events. Each event is appended to all `files`, and to `named`, the user's --history file.
 
-    Raises CommandError if the user's file cannot be created, unless its disk is full.
+    Raises CommandError if `named` cannot be created, unless its disk is full.
     """
 
     def __init__(self, files: Sequence[Path] = (), named: Path | None = None) -> None:
@@ -50,7 +50,7 @@ class History:
 def read(folder: Path) -> list[dict[str, Any]]:
     """Returns the job's events so far. A line that is damaged, or cut off by a full disk, is skipped with a warning.
 
-    Raises InvalidArgument if a later release has started the job.
+    Raises InvalidArgument if a later release of pycoll wrote the history in a newer format.
     """
     path, found = folder / NAME, []
     for number, line in enumerate(path.read_text(errors="replace").split("\n"), 1):

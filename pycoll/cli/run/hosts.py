@@ -32,8 +32,8 @@ from .signals import ENDING, FORWARDED, forwarded, on_ctrl_z
 from .standard_input import Sender, terminal
 from .supervise import Job, exit_code, why_ending
 
-_KEY_SECONDS = 60
-_REFUSED = 2  # the exit code of a CommandError
+_READ_KEYS_TIMEOUT = 60
+_REFUSED_EXIT_CODE = 2  # the exit code of a CommandError
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,8 @@ class Part:
     def number(self, process: int, here: int) -> int:
         """Returns the rank number of this machine's `process`-th process, counted from 0.
 
-        here: how many ranks it started at first. Later processes get numbers that no other host uses.
+        here: how many ranks this machine started with. Its later processes, which replace lost ranks, get numbers that
+            no other host uses.
         """
         return self.total * (process // here) + self.first + process % here
 
@@ -75,9 +76,10 @@ def is_here(host: Host) -> bool:
 def commands(
     hosts: Sequence[Host], ssh: Sequence[str], options: Sequence[str], program: Sequence[str], elastic: Elastic | None
 ) -> list[list[str]]:
-    """Returns the command that starts the ranks of each host.
+    """Returns one command for each host, which starts that host's ranks.
 
-    ssh: the remote shell command, up to the host's name. options: those of `pycoll run` on the hosts.
+    ssh: the words of the remote shell command that come before the host's name.
+    options: the options for the `pycoll run` on each host.
     """
     total, first = sum(host.ranks for host in hosts), 0
     master, port = first_address(hosts, ssh), 20000 + secrets.randbelow(12000)
@@ -107,7 +109,8 @@ def run_on_hosts(
 ) -> int:
     """Runs the hosts' commands until all have ended, and returns the exit code of the first failure, like Job.code().
 
-    keys: variables for read_keys(). least: the ranks that must remain, or 0 if none may be lost.
+    keys: the ranks' environment variables, including secret keys. Each host reads them with read_keys().
+    least: the number of ranks that must remain, or 0 if none may be lost.
     """
     output, processes = Relay({}), list[subprocess.Popen]()
     sender = Sender(lambda line: send_line(processes[0], line))
@@ -164,7 +167,7 @@ def run_on_hosts(
         while any(process.poll() is None for process in processes) and time.monotonic() < kill_deadline:
             # The other hosts' ranks would wait for the failed host in vain.
             if not ending_signal and starts.have_failed():
-                first_code = first_code or next(filter(None, map(exit_code, processes)), _REFUSED)
+                first_code = first_code or next(filter(None, map(exit_code, processes)), _REFUSED_EXIT_CODE)
                 break
             if members:
                 members.poll(is_quiet=bool(ending_signal or first_code))
@@ -181,7 +184,7 @@ def run_on_hosts(
     output.finish(hurried=bool(ending_signal))
     for sentence in starts.sentences():
         say(sentence)
-    first_code = _REFUSED if starts.are_refused() else first_code
+    first_code = _REFUSED_EXIT_CODE if starts.are_refused() else first_code
     if ending_signal or first_code:
         return 128 + ending_signal if ending_signal else first_code
     return members.code() if members else next(filter(None, map(exit_code, processes)), 0)
@@ -192,32 +195,32 @@ class _Members:
 
     def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen], least: int, grace: float) -> None:
         self.reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
-        self._hosts, self._processes, self._least = hosts, processes, least
-        self._host_of = [i for i, host in enumerate(hosts) for _ in range(host.ranks)]
-        self._roster = Roster(range(len(self._host_of)), least, grace)
-        self._lost: set[int] = set()
+        self._hosts, self._processes, self._min_ranks = hosts, processes, least
+        self._host_index_by_rank = [i for i, host in enumerate(hosts) for _ in range(host.ranks)]
+        self._roster = Roster(range(len(self._host_index_by_rank)), least, grace)
+        self._lost_hosts: set[int] = set()
         self._is_over = False
 
     def poll(self, *, is_quiet: bool) -> None:
-        """Applies the hosts' reports, and forwards losses to all hosts.
+        """Applies the membership reports that hosts have sent, and tells all hosts which ranks were lost.
 
-        A host whose ranks all hang has no other way to learn of their exclusion.
+        A host whose ranks all hang has no other way to learn that the job has continued without them.
         """
         codes = {i: exit_code(process) for i, process in enumerate(self._processes) if process.poll() is not None}
         while not self.reports.empty():
             if self._roster.record(report := self.reports.get()) and report[0] == "lost":
                 self._send_to_hosts(f"lost {report[1]}\n")
         for rank in self._roster.running():
-            if (host := self._host_of[rank % len(self._host_of)]) in codes:  # See Part.number().
+            if (host := self._host_index_by_rank[rank % len(self._host_index_by_rank)]) in codes:  # See Part.number().
                 self._roster.record(("exit", rank, codes[host]))
-        for host in {host for host, code in codes.items() if code} - self._lost:
-            self._lost.add(host)
+        for host in {host for host, code in codes.items() if code} - self._lost_hosts:
+            self._lost_hosts.add(host)
             if not is_quiet and self._roster.members() and not self._roster.cannot_go_on():
                 left = counted(self._roster.left(), "rank")
                 say(f"host {self._hosts[host].name} is lost; continuing with {left} on the other hosts")
 
     def end_if_over(self) -> bool:
-        """Tells the hosts to end their ranks if all remaining ones hang or await admission. Returns whether it did."""
+        """Tells the hosts to end their ranks if all running ranks hang or wait to join. Returns whether it did."""
         self._is_over = self._roster.is_over(is_whole=True)
         if self._is_over:
             say(f"no member of the job is left; terminating {named_ranks(self._roster.running())}")
@@ -228,11 +231,11 @@ class _Members:
         """Returns the job's exit code if it cannot continue, and otherwise 0."""
         if not self._roster.cannot_go_on() or self._roster.has_succeeded():
             return 0
-        say(why_ending(self._roster, self._least))
+        say(why_ending(self._roster, self._min_ranks))
         return self._roster.failure()
 
     def code(self) -> int:
-        """Returns the job's exit code. All output must have been read."""
+        """Returns the job's exit code. Call it after reading all the hosts' output, which has their reports."""
         if not self._is_over:
             self.poll(is_quiet=True)
         return 0 if self._roster.has_succeeded() else self._roster.failure()
@@ -275,9 +278,12 @@ def _disconnect_hosts(processes: Sequence[subprocess.Popen]) -> None:
 
 
 def read_keys() -> dict[str, str]:
-    """Returns the ranks' variables, including keys, which a host receives as the first line from the launcher."""
+    """Reads the ranks' environment variables, including secret keys, from the first line of standard input.
+
+    The launcher sends that line to the `pycoll run` on each host. Raises CommandError if it does not arrive.
+    """
     try:
-        if select.select([sys.stdin], [], [], _KEY_SECONDS)[0]:
+        if select.select([sys.stdin], [], [], _READ_KEYS_TIMEOUT)[0]:
             return dict(json.loads(sys.stdin.readline()))
     except ValueError:
         pass

@@ -173,7 +173,10 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def input_of(args: argparse.Namespace) -> tuple[int, Feeder | None]:
-    """Returns the descriptor that the ranks read as standard input, and the Feeder if the launcher sends that input."""
+    """Returns the descriptor that this host's ranks read as standard input, and the Feeder that fills it, or None.
+
+    There is a Feeder only on rank 0's host, when a `pycoll run` that spans several hosts forwards its own input.
+    """
     if not args.part:
         return 0, None
     if args.input_terminal:
@@ -186,9 +189,9 @@ def input_of(args: argparse.Namespace) -> tuple[int, Feeder | None]:
 
 
 def allocation_of(args: argparse.Namespace) -> slurm.Allocation | None:
-    """Returns the Slurm allocation, or None unless some ranks are to run on other nodes than this one.
+    """Returns the Slurm allocation to spread the ranks over, or None if all ranks run on this node.
 
-    Without -n, there is a rank for each of its tasks.
+    Without -n, there is one rank for each of the allocation's tasks.
     """
     if args.part or args.launcher == "env" or (args.elastic and args.launcher == "auto"):
         return None
@@ -337,7 +340,10 @@ def program_of(args: argparse.Namespace) -> list[str]:
 
 
 def placement_of(args: argparse.Namespace, entries: Sequence[Host], mpi: Mpi | None) -> Placement:
-    """Returns the ranks' placement, assuming that all hosts have this machine's cores and the largest rank count."""
+    """Returns the ranks' placement on hosts and cores.
+
+    Every host is assumed to have this machine's cores, and as many ranks as the host with the most.
+    """
     if not (entries and mpi):
         return Placement(args.ranks, args.ranks, len(machine.cores()), "", args.bind)
     here = max(host.ranks for host in hosts_of(args, entries))

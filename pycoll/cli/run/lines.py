@@ -1,7 +1,8 @@
 """Merges the output of several processes into one stream, keeping lines whole and progress bars animated.
 
-An unfinished line is shown after a short delay, and other sources then wait for its end. After a timeout they interrupt
-it, and it is repeated from its start when it continues. No source waits for a progress bar.
+A process's unfinished line is shown after a short delay, and the output of other processes then waits for that line to
+end. After a timeout they interrupt the line, which is repeated from its start when it continues. No output waits for a
+progress bar.
 
 rank.sh runs this file for ranks that mpirun has started on other machines, so it imports nothing of pycoll.
 """
@@ -25,11 +26,11 @@ _CARRIAGE_RETURN = re.compile(rb"\r(?!\n)")
 
 
 class File:
-    """A file descriptor whose write errors, such as a full disk or a closed pipe, cause a warning and end no job."""
+    """A file descriptor whose write errors, such as a full disk or a closed pipe, warn once instead of raising."""
 
     def __init__(self, fd: int, name: str) -> None:
         self.fd, self._name = fd, name
-        self._warned = self._is_truncated = False
+        self._has_warned = self._is_truncated = False
 
     def write(self, text: bytes) -> None:
         """Writes all of the text. Each call tries again after an error, since a full disk may have room again."""
@@ -43,68 +44,72 @@ class File:
             self._is_truncated = False
         except OSError as error:
             self._is_truncated |= len(left) < len(whole)
-            if not self._warned:
-                self._warned = True
+            if not self._has_warned:
+                self._has_warned = True
                 warn_unwritable(self._name, error)
 
 
 class Sink:
-    """An output file that several sources share.
+    """An output file that several sources (the output streams of processes) share.
 
-    whole: only complete lines are written, so each update of a progress bar becomes a line. That is for output to an
-    mpirun, which holds unfinished lines back or mixes them.
+    whole: write only complete lines, so that each update of a progress bar becomes a line. Use it for output that goes
+        through an mpirun, which holds unfinished lines back or mixes them.
     """
 
     def __init__(self, file: File, *, whole: bool = False) -> None:
         self.file, self.whole = file, whole
         self.open: Source | None = None  # the source whose unfinished line was written last
-        self._changed = threading.Condition()
-        self._erase = b"\r\x1b[K" if os.isatty(file.fd) else b"\r"
+        self._open_line_changed = threading.Condition()
+        self._erase_line_bytes = b"\r\x1b[K" if os.isatty(file.fd) else b"\r"
 
     def is_free_for(self, source: Source) -> bool:
         return self.open is None or self.open is source or not self.open.is_awaited
 
     def put(self, source: Source, text: bytes) -> None:
-        with self._changed:
-            self._changed.wait_for(lambda: self.is_free_for(source), LINE_TIMEOUT)
+        with self._open_line_changed:
+            self._open_line_changed.wait_for(lambda: self.is_free_for(source), LINE_TIMEOUT)
             if self.open is not source and not _CARRIAGE_RETURN.match(text):
                 text = source.shown + text
             replaces = b"\r" in text and b"\n" not in text
-            before = b"" if self.open is source else self._interrupt(by_bar=replaces)
+            before = b"" if self.open is source else self._end_open_line(by_bar=replaces)
             source.note_shown(text, continued=self.open is source)
             self.open = None if text.endswith(b"\n") else source
             if self.whole:
-                for line in re.findall(rb"[^\n]*\n", text + self._interrupt(by_bar=False)):
+                for line in re.findall(rb"[^\n]*\n", text + self._end_open_line(by_bar=False)):
                     self.file.write(line)
             else:
                 self.file.write(before + text)
-            self._changed.notify_all()
+            self._open_line_changed.notify_all()
 
     def offer(self, source: Source, text: bytes) -> bool:
         """Writes an unfinished line, unless another source's line must end first. Returns whether it did."""
-        with self._changed:
+        with self._open_line_changed:
             if is_free := self.is_free_for(source) and not self.whole:
                 self.put(source, text)
             return is_free
 
     def release(self, source: Source) -> None:
-        """Stops others from waiting for the unfinished line of a source that has ended."""
-        with self._changed:
+        """Stops other sources from waiting for the unfinished line of `source`, which has ended."""
+        with self._open_line_changed:
             source.may_be_interrupted = True
-            self._changed.notify_all()
+            self._open_line_changed.notify_all()
 
     def put_line(self, line: bytes) -> None:
-        with self._changed:
-            self.file.write(self._interrupt(by_bar=False) + line)
-            self._changed.notify_all()
+        with self._open_line_changed:
+            self.file.write(self._end_open_line(by_bar=False) + line)
+            self._open_line_changed.notify_all()
 
-    def _interrupt(self, *, by_bar: bool) -> bytes:
-        """Returns the bytes that end the open line. One bar overwrites another, or they would scroll the terminal."""
+    def _end_open_line(self, *, by_bar: bool) -> bytes:
+        """Returns the bytes that end the unfinished line that was written last, or b"" if there is none.
+
+        by_bar: the next text is a progress bar. It overwrites an unfinished bar, so that bars do not scroll the
+            terminal.
+        """
         other, self.open = self.open, None
         if other is None:
             return b""
         other.may_be_interrupted = True
-        return self._erase if by_bar and other.is_bar else b"\n"
+        return self._erase_line_bytes if by_bar and other.is_bar else b"\n"
 
 
 class Source:
@@ -112,7 +117,7 @@ class Source:
 
     def __init__(self, fd: int, sink: Sink, tag: bytes = b"", log: File | None = None) -> None:
         self._fd, self._sink, self._tag, self._log = fd, sink, tag, log
-        self._previous = b"\n"  # the last byte that was read
+        self._previous_byte = b"\n"  # the last byte that was read
         self._poll = select.poll()
         self._poll.register(fd, select.POLLIN)
         self._reads_left = math.inf
@@ -133,12 +138,15 @@ class Source:
         self.shown = shown if len(shown) <= _STDIO_BLOCK_BYTES else b""
 
     def copy(self, stop: int | None = None) -> None:
-        """Copies to the sink until all writers close, or until descriptor `stop` is readable and all is drained."""
+        """Copies this stream to the sink until all its writers have closed it.
+
+        stop: a descriptor. Once it is readable, copying ends as soon as the pending output is drained.
+        """
         if stop is not None:
             self._poll.register(stop, select.POLLIN)
         held, due = bytearray(), math.inf
         while (chunk := self._read(due)) is not None:
-            lines, ended, rest = self._tagged(chunk).rpartition(b"\n")
+            lines, ended, rest = self._tag_lines(chunk).rpartition(b"\n")
             if ended:
                 self._sink.put(self, bytes(held) + lines + ended)
                 held, due = bytearray(), math.inf
@@ -180,10 +188,10 @@ class Source:
             self._log.write(chunk)
         return chunk or None
 
-    def _tagged(self, chunk: bytes) -> bytes:
+    def _tag_lines(self, chunk: bytes) -> bytes:
         if not (self._tag and chunk):
             return chunk
-        text, self._previous = self._previous + chunk, chunk[-1:]
+        text, self._previous_byte = self._previous_byte + chunk, chunk[-1:]
         return _LINE_START.sub(self._tag, text)[1:]
 
 

@@ -14,9 +14,10 @@ _GRACE = 2.0  # seconds between SIGTERM and SIGKILL
 
 
 def members(folder: Path) -> dict[int, int | None]:
-    """Maps the job's running processes on this machine to their ranks, or to None for rank.sh.
+    """Maps the pids of the job's processes on this machine to their ranks, or to None for helpers such as rank.sh.
 
-    They carry the job's folder in their environment. Hosts that are containers may see each other's processes.
+    A process belongs to the job if its PYCOLL_RUN_DIR is `folder`. Processes of another PYCOLL_RUN_HOST are skipped,
+    since hosts that are containers may see each other's processes.
     """
     found: dict[int, int | None] = {}
     own_host = os.fsencode(f"PYCOLL_RUN_HOST={os.uname().nodename}")
@@ -57,7 +58,10 @@ def status(pid: int, field: str) -> str:
 
 
 def end_children(folder: Path, rank: int) -> None:
-    """Ends what a rank has left running, once no rank of this host could still need it. The caller does not wait."""
+    """Ends the processes that an exited rank has left running, once all ranks of this host have exited.
+
+    Until then another rank might need them. A forked process does the waiting, so the call returns at once.
+    """
 
     def remaining() -> list[int]:
         return [pid for pid, pid_rank in members(folder).items() if pid_rank == rank]

@@ -17,13 +17,13 @@ from . import slurm
 # Open MPI's mpirun refuses root without both variables, and a container often has no other user.
 AS_ROOT = {f"{prefix}_ALLOW_RUN_AS_ROOT{suffix}": "1" for prefix in ("OMPI", "PRTE") for suffix in ("", "_CONFIRM")}
 _ESCAPE_PREFIX = "pycoll-argument="  # rank.sh strips this prefix.
-_PML = "OMPI_MCA_pml"
-_TCP_FLAGS = "OMPI_MCA_btl_tcp_flags"
+_PML_VARIABLE = "OMPI_MCA_pml"
+_TCP_FLAGS_VARIABLE = "OMPI_MCA_btl_tcp_flags"
 # Open MPI's default flags without "put". If the receiver of a put over TCP dies, the sender of Open MPI 5.0 takes a
 # lock that it holds already, and never returns from MPI. Without put, long messages travel in fragments, whose default
 # size of 128 KiB would cost a fast link a fifth of its bandwidth.
 TCP_WITHOUT_PUT = {
-    _TCP_FLAGS: "send,inplace,need-ack,need-csum,hetero-rdma",
+    _TCP_FLAGS_VARIABLE: "send,inplace,need-ack,need-csum,hetero-rdma",
     "OMPI_MCA_btl_tcp_max_send_size": "1048576",
 }
 
@@ -32,9 +32,9 @@ TCP_WITHOUT_PUT = {
 class Mpi:
     """An MPI's launcher: its path, its family ("Open MPI", "MPICH" or "unknown"), and the version as numbers.
 
-    ulfm: Open MPI 5 lets the other ranks continue when one dies, which excludes UCX, OFI's matching layer and PSM2.
-    None turns it on unless the site has chosen one of those. name: set for a product whose flags differ from its
-    family's.
+    ulfm: whether to enable Open MPI 5's fault tolerance, which lets the other ranks continue when one dies, but rules
+        out UCX, OFI's matching layer and PSM2. None enables it unless the MPI is configured to use one of those.
+    name: the product, such as Intel MPI, if its flags differ from its family's; otherwise "".
     """
 
     mpirun: str
@@ -55,7 +55,8 @@ class Mpi:
 class Placement:
     """The placement of `ranks` ranks, of which `here` run on this machine's `cores` cores.
 
-    hosts: "a:2,b:2" or "". bind: "auto", "core" or "none".
+    hosts: mpirun's host list, such as "a:2,b:2", or "" if no hosts are named.
+    bind: the value of --bind: "auto", "core" or "none".
     """
 
     ranks: int
@@ -104,29 +105,31 @@ def command(
 ) -> list[str]:
     """Returns the command line that starts `program` on every rank, with `env` added to its environment.
 
-    inherited: variables of mpirun's own environment that ranks of other hosts need. MPICH passes all on by itself.
-    Survivors of a rank's death go on, so that they can raise.
+    The flags keep the other ranks alive when one dies, so that they can raise an exception.
+
+    inherited: names of variables in mpirun's own environment that ranks on other hosts need. Only Open MPI needs this
+        list, since MPICH forwards all variables.
     """
     is_local = not placement.hosts or bool(re.fullmatch(r"localhost(:\d+)?", placement.hosts))
     changes = slurm.changes_for_mpirun(placement.ranks, is_local=is_local)
     if not changes or mpi.vendor == "unknown":
-        return _command(mpi, placement, env, program, inherited)
+        return _vendor_command(mpi, placement, env, program, inherited)
     words = [word for name, value in changes.items() for word in ([f"{name}={value}"] if value else ["-u", name])]
     placement = replace(placement, hosts=placement.hosts or f"localhost:{placement.ranks}")
     originals = {name: os.environ[name] for name in changes}  # The ranks get these.
-    return ["env", *words, *_command(mpi, placement, {**originals, **env}, program, inherited)]
+    return ["env", *words, *_vendor_command(mpi, placement, {**originals, **env}, program, inherited)]
 
 
-def _command(
+def _vendor_command(
     mpi: Mpi, placement: Placement, env: Mapping[str, str], program: Sequence[str], inherited: Iterable[str]
 ) -> list[str]:
     ranks = ["-n", str(placement.ranks)]
     if mpi.name == INTEL_MPI:
-        return [mpi.mpirun, *_intel_mpi(placement, env, program)]
+        return [mpi.mpirun, *_intel_mpi_arguments(placement, env, program)]
     if mpi.vendor == "Open MPI":
-        return [mpi.mpirun, *_open_mpi(mpi, placement, env, inherited), *ranks, *program]
+        return [mpi.mpirun, *_open_mpi_flags(mpi, placement, env, inherited), *ranks, *program]
     if mpi.vendor == "MPICH":
-        return [mpi.mpirun, *_mpich(placement, env), *ranks, *program]
+        return [mpi.mpirun, *_mpich_flags(placement, env), *ranks, *program]
     # Every launcher takes -n, but each has its own flag for variables.
     return [mpi.mpirun, *ranks, "env", *(f"{name}={value}" for name, value in env.items()), *program]
 
@@ -136,22 +139,28 @@ def uses_ulfm(mpi: Mpi, env: Mapping[str, str]) -> bool:
 
     env: the variables that the ranks get beyond this process's environment.
     """
-    return mpi.has_ulfm and (_allows(_site_parameter(mpi, env, _PML), "ob1") if mpi.ulfm is None else mpi.ulfm)
+    return mpi.has_ulfm and (
+        _allows(_configured_mca_parameter(mpi, env, _PML_VARIABLE), "ob1") if mpi.ulfm is None else mpi.ulfm
+    )
 
 
 def marked(program: Sequence[str], *, is_shown: bool) -> list[str]:
     """Returns the program's command line, with a prefix on the words that mpirun would interpret. rank.sh removes it.
 
-    Even among a program's arguments mpirun takes ":" for the start of another program, and Open MPI's acts on some of
-    its own options. Those vary with its version, so all options are escaped. With `is_shown`, the command is for people
-    to read, and only the known ones are.
+    Even among a program's arguments, mpirun takes ":" for the start of another program, and Open MPI's mpirun acts on
+    some of its own options. Which ones varies with its version, so every word that starts with "-" is escaped.
+
+    is_shown: the command is printed for people to read, so only the options known to be affected are escaped.
     """
     options = r"--?(\w*mca|(map|rank)-?by|bind-?to|runtime-options|rtos|personality|app)(=|$)" if is_shown else "-"
     return [_ESCAPE_PREFIX + word if re.match(rf":?$|{options}|{_ESCAPE_PREFIX}", word) else word for word in program]
 
 
 def slots_of(mpi: Mpi, placement: Placement, hosts: Sequence[Host]) -> str:
-    """Returns each host's number of consecutive ranks for rank.sh, as "4,4,2". MPICH then cycles through the hosts."""
+    """Returns the value of rank.sh's --slots: how many consecutive ranks mpirun places on each host, as "4,4,2".
+
+    If there are more ranks than slots, MPICH starts again at the first host.
+    """
     if mpi.vendor == "MPICH" and mpi.name != INTEL_MPI:
         return ",".join(str(host.ranks) for host in parse_hosts("--hosts", placement.hosts))
     return ",".join(str(host.ranks) for host in hosts)
@@ -183,7 +192,7 @@ def host_list(mpi: Mpi, entries: Sequence[Host], ranks: int) -> str:
     return ",".join(map(str, hosts))
 
 
-def _site_parameter(mpi: Mpi, env: Mapping[str, str], variable: str) -> str:
+def _configured_mca_parameter(mpi: Mpi, env: Mapping[str, str], variable: str) -> str:
     """Returns an MCA parameter that is a list, such as "ucx" or "^cm", or "" if no variable or file sets it."""
     env = {**os.environ, **env}
     if variable in env:
@@ -205,13 +214,15 @@ def _allows(selection: str, component: str) -> bool:
     return not selection or (component in selection.lstrip("^").split(",")) != selection.startswith("^")
 
 
-def _open_mpi(mpi: Mpi, placement: Placement, env: Mapping[str, str], inherited: Iterable[str]) -> list[str]:
+def _open_mpi_flags(mpi: Mpi, placement: Placement, env: Mapping[str, str], inherited: Iterable[str]) -> list[str]:
     if uses_ulfm(mpi, env):
-        flags, pml = ["--with-ft", "ulfm"], _site_parameter(mpi, env, _PML)
+        flags, pml = ["--with-ft", "ulfm"], _configured_mca_parameter(mpi, env, _PML_VARIABLE)
         if pml and (_allows(pml, "ucx") or _allows(pml, "cm")):  # --with-ft makes ob1 only the default.
-            env = {**env, _PML: "ob1"}
-        if not _site_parameter(mpi, env, _TCP_FLAGS):
-            unset = {name: value for name, value in TCP_WITHOUT_PUT.items() if not _site_parameter(mpi, env, name)}
+            env = {**env, _PML_VARIABLE: "ob1"}
+        if not _configured_mca_parameter(mpi, env, _TCP_FLAGS_VARIABLE):
+            unset = {
+                name: value for name, value in TCP_WITHOUT_PUT.items() if not _configured_mca_parameter(mpi, env, name)
+            }
             env = {**unset, **env}
     elif mpi.has_ulfm:
         flags = ["-x", "OMPI_MCA_mpi_ft_enable=0"]  # Ranks read this too.
@@ -231,7 +242,7 @@ def _open_mpi(mpi: Mpi, placement: Placement, env: Mapping[str, str], inherited:
     return flags
 
 
-def _mpich(placement: Placement, env: Mapping[str, str]) -> list[str]:
+def _mpich_flags(placement: Placement, env: Mapping[str, str]) -> list[str]:
     flags = ["-disable-auto-cleanup", "-bind-to", f"core:{placement.bound}" if placement.bound else "none"]
     if placement.hosts:
         flags += ["-hosts", placement.hosts]
@@ -240,10 +251,11 @@ def _mpich(placement: Placement, env: Mapping[str, str]) -> list[str]:
     return flags
 
 
-def _intel_mpi(placement: Placement, env: Mapping[str, str], program: Sequence[str]) -> list[str]:
-    """Returns the arguments for Intel MPI, with a section for each host, since it ignores the numbers in -hosts.
+def _intel_mpi_arguments(placement: Placement, env: Mapping[str, str], program: Sequence[str]) -> list[str]:
+    """Returns the arguments for Intel MPI's mpirun.
 
-    It also ignores MPICH's -bind-to.
+    Each host gets its own section, since Intel MPI ignores the rank counts in -hosts. Binding is set by variables,
+    since it also ignores MPICH's -bind-to.
     """
     pinning = {"I_MPI_PIN_DOMAIN": "auto:compact"} if placement.bound else {"I_MPI_PIN": "0"}
     if placement.bind == "auto" and any(name.startswith("I_MPI_PIN") for name in os.environ):

@@ -10,9 +10,9 @@ from .lines import say
 
 
 def passes_task_on(args: argparse.Namespace) -> bool:
-    """Returns whether the single rank that this process starts should replace it as a rank of the outer MPI job.
+    """Returns whether an mpirun started this `pycoll run -n 1`, and its one rank should take its place in that MPI job.
 
-    That is not so if a Python program has started this process, since that program may be the outer job's rank.
+    It returns False if a Python program started this process, since that program may itself be the MPI job's rank.
     """
     is_task = launcher.mpi_launcher() and (launcher.mpi_size() or 1) > 1 and not ancestors.is_child_of_script()
     is_connected = "PMI_FD" not in os.environ or task_descriptors()

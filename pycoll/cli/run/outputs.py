@@ -12,27 +12,27 @@ from .lines import warn_unwritable
 
 
 def outputs_of(args: argparse.Namespace) -> dict[str, str]:
-    """Returns the variables that name the ranks' outputs.
+    """Returns the environment variables that tell the ranks which logs, traces and reports to write, and where.
 
-    It creates their folders now, so that a bad path fails early.
+    It creates the output folders now, so that a bad path fails early.
     """
     env = {"PYCOLL_RUN_BREAKDOWN": "0" if args.quiet else "1"}
     if args.tag:
         env["PYCOLL_RUN_TAG"] = "1"
     if args.log_dir:
-        env["PYCOLL_RUN_LOGS"] = str(_folder("--log-dir", args.log_dir))
+        env["PYCOLL_RUN_LOGS"] = str(_create_output_folder("--log-dir", args.log_dir))
     if args.flight_dir:
-        env["PYCOLL_FLIGHT_DIR"] = str(_folder("--flight-dir", args.flight_dir))
+        env["PYCOLL_FLIGHT_DIR"] = str(_create_output_folder("--flight-dir", args.flight_dir))
     if args.timeline:
         if args.timeline.exists() and not args.timeline.is_file():
             raise CommandError(f"--timeline {args.timeline}: wanted a regular file such as out.json.gz")
-        env["PYCOLL_TIMELINE"] = str(_folder("--timeline", args.timeline.parent) / args.timeline.name)
+        env["PYCOLL_TIMELINE"] = str(_create_output_folder("--timeline", args.timeline.parent) / args.timeline.name)
     if args.audit:
-        env["PYCOLL_AUDIT"] = str(_folder("--audit", args.audit.parent) / args.audit.name)
+        env["PYCOLL_AUDIT"] = str(_create_output_folder("--audit", args.audit.parent) / args.audit.name)
     return env
 
 
-def _folder(option: str, path: Path) -> Path:
+def _create_output_folder(option: str, path: Path) -> Path:
     try:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
@@ -49,7 +49,7 @@ def refuse_unless_full(option: str, path: Path, error: OSError) -> None:
 
 
 def job_folder() -> tempfile.TemporaryDirectory[str]:
-    """Returns the temporary folder in which ranks report to `pycoll run`. It is in /dev/shm if no other has room."""
+    """Creates the temporary folder in which ranks report to `pycoll run`, in /dev/shm if the usual place fails."""
     try:
         return tempfile.TemporaryDirectory(prefix="pycoll-run-", ignore_cleanup_errors=True)
     except OSError as error:

@@ -1,6 +1,6 @@
-"""Checks that each host has the job's folder, Python, pycoll and script, and names those that do not.
+"""Checks that each host has the working directory, Python, pycoll and the script, and names the hosts that do not.
 
-The checks travel with the command that starts a host's ranks, so nobody waits for an answer.
+The checks are part of the command that starts a host's ranks, so they need no extra round trip.
 """
 
 import importlib.util
@@ -22,17 +22,23 @@ from ..error import CommandError
 from .supervise import exit_code
 
 _NO_FOLDER, _NO_PYTHON, _NO_CONNECTION = 66, 69, 255  # exit codes of a remote shell; the last is ssh's own
-_PYTHON = re.compile(r"python[\d.]*t?")
+_PYTHON_EXECUTABLE_NAME = re.compile(r"python[\d.]*t?")
 
 
 def guarded(words: Sequence[str]) -> str:
-    """Returns a shell command that checks that a host has our folder and Python, and then runs `words` there."""
+    """Returns a shell command that runs `words` on a host, in the launcher's working directory.
+
+    It exits with a distinct code if the host lacks that directory or the launcher's Python executable.
+    """
     folder, python = shlex.quote(str(Path.cwd())), shlex.quote(sys.executable)
     return f"cd {folder} || exit {_NO_FOLDER}; test -x {python} || exit {_NO_PYTHON}; exec {shlex.join(words)}"
 
 
 class Source(NamedTuple):
-    """The script or module that ranks run. checksum: 0 if this machine lacks it, or if the program is not Python's."""
+    """The Python script or module that ranks run.
+
+    checksum: the checksum of its file, or 0 if this machine lacks the file or the program is not a Python one.
+    """
 
     name: str = ""
     checksum: int = 0
@@ -41,10 +47,11 @@ class Source(NamedTuple):
 def source_of(program: Sequence[str], env: Mapping[str, str]) -> Source:
     """Returns the script or module that `program` runs, with its checksum.
 
-    program: as `pycoll run` takes it, with -m before a module. env: the ranks' environment.
+    program: the words of the command as `pycoll run` takes them, with -m before a module.
+    env: the ranks' environment variables.
     """
     words = iter(program)
-    if _PYTHON.fullmatch(Path(program[0]).name):
+    if _PYTHON_EXECUTABLE_NAME.fullmatch(Path(program[0]).name):
         next(words)
     for word in words:
         if word == "-m":
@@ -56,7 +63,7 @@ def source_of(program: Sequence[str], env: Mapping[str, str]) -> Source:
 
 
 def _file_of(module: str, env: Mapping[str, str]) -> str | None:
-    """Returns the file that `python -m` would run. It imports nothing, which would run user code in the launcher."""
+    """Returns the file that `python -m module` would run, or None. It imports nothing, so that no user code runs."""
     top, *inner = module.split(".")
     folders = [str(Path.cwd()), *filter(None, env.get("PYTHONPATH", "").split(os.pathsep)), *sys.path[1:]]
     with suppress(ImportError, ValueError):
@@ -78,7 +85,7 @@ def _checksum(file: str | None) -> int:
 
 
 class Expected(NamedTuple):
-    """The launcher's release of pycoll, and the checksum of its Source."""
+    """What every host must match: the launcher's version of pycoll, and the checksum of its script or module."""
 
     version: str
     checksum: int
@@ -92,9 +99,9 @@ class Expected(NamedTuple):
         return Expected(version, int(checksum))
 
     def check(self, source: Source) -> None:
-        """Raises CommandError if this host's pycoll or `source` differs from the launcher's.
+        """Raises CommandError if this host's pycoll version or script (`source`) differs from the launcher's.
 
-        A launcher that runs no rank need not have the script.
+        The script is not compared if the launcher lacks it, which is allowed if no rank runs on the launcher's machine.
         """
         if self.version != VERSION:
             raise CommandError(f"it has pycoll {VERSION}, and the launcher {self.version}; install the same on all")
@@ -109,30 +116,36 @@ class Starts:
 
     def __init__(self, hosts: Sequence[Host], processes: Sequence[subprocess.Popen]) -> None:
         self._hosts, self._processes = hosts, processes
-        self._checksums: list[int | None] = [None] * len(hosts)
-        self._refused: set[int] = set()  # These hosts have printed their own reason.
+        self._script_checksums: list[int | None] = [None] * len(hosts)
+        self._refusing_hosts: set[int] = set()  # These hosts have printed their own reason.
 
     def on_message(self, node: int, words: Sequence[str]) -> None:
         """Records a host's "started CHECKSUM" or "refused 0"."""
         if words[0] == "started":
-            self._checksums[node] = int(words[1])
+            self._script_checksums[node] = int(words[1])
         else:
-            self._refused.add(node)
+            self._refusing_hosts.add(node)
 
     def have_failed(self) -> bool:
         """Returns whether the job can no longer start."""
         return self.are_refused() or bool(self._unexplained_exits())
 
     def are_refused(self) -> bool:
-        """Returns whether a host is known to have failed one of the checks."""
+        """Returns whether a host is known to lack the working directory or Python, or to have rejected the job.
+
+        A host whose script differs from another host's also counts.
+        """
         return bool(
-            self._refused
+            self._refusing_hosts
             or self._mismatched_scripts()
             or {_NO_FOLDER, _NO_PYTHON} & {*self._unexplained_exits().values()}
         )
 
     def sentences(self) -> list[str]:
-        """Returns an error for each failed host that has printed none. It is complete once all output has been read."""
+        """Returns an error message for each failed host that has not printed its own.
+
+        The list is complete once all of the hosts' output has been read.
+        """
         found = [
             f"host {self._hosts[node].name}: {_explain_exit_code(code)}"
             for node, code in self._unexplained_exits().items()
@@ -144,7 +157,9 @@ class Starts:
     def _unexplained_exits(self) -> dict[int, int]:
         """Returns the exit codes of the remote shells that have failed without a message from pycoll."""
         nodes = [
-            node for node, checksum in enumerate(self._checksums) if checksum is None and node not in self._refused
+            node
+            for node, checksum in enumerate(self._script_checksums)
+            if checksum is None and node not in self._refusing_hosts
         ]
         return {node: code for node in nodes if (code := exit_code(self._processes[node]))}
 
@@ -154,7 +169,9 @@ class Starts:
         This matters only if the launcher lacks the script. Otherwise each host has compared its own with the
         launcher's.
         """
-        known = [(host, checksum) for host, checksum in zip(self._hosts, self._checksums, strict=True) if checksum]
+        known = [
+            (host, checksum) for host, checksum in zip(self._hosts, self._script_checksums, strict=True) if checksum
+        ]
         return [(host, known[0][0]) for host, checksum in known if checksum != known[0][1]]
 
 

@@ -44,8 +44,9 @@ def start_mpi(
 ) -> Job:
     """Starts mpirun with the command `line`, and returns its job.
 
-    private: variables that are passed by the environment, and not in the command line. hosts: the hosts with their
-    numbers of ranks. named: whether the command lists the hosts.
+    private: variables that mpirun gets in its environment, so that they do not appear in its command line.
+    hosts: the hosts with their numbers of ranks.
+    named: whether `line` lists the hosts.
     """
     # Only this command line decides on tags and logs, and not an outer `pycoll run`.
     dropped: tuple[str, ...] = (
@@ -89,9 +90,9 @@ def start_mpi(
 
 
 def signal_by_remote_shell(job: Job, hosts: Sequence[Host], shell: Sequence[str]) -> Callable[[int], None]:
-    """Returns a Job.forward that signals the hosts' ranks through a remote shell.
+    """Returns a function for Job.forward, which sends a signal to the ranks on `hosts` through a remote shell.
 
-    mpirun would end the ranks within a second, and signal their children too.
+    The signal bypasses mpirun, which would end the ranks within a second, and signal their children too.
     """
 
     def send(number: int) -> None:
@@ -128,7 +129,7 @@ def start_ranks(
 ) -> Job:
     """Starts this machine's ranks, as torchrun does: RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT.
 
-    stdin: the descriptor that rank 0 reads, and all ranks if it is a terminal.
+    stdin: the descriptor for rank 0's standard input. The other ranks get it too if it is a terminal.
     """
     part = part if part.port else replace(part, port=master_port(part.host))
     cores = machine.cores()
@@ -178,7 +179,10 @@ def start_ranks(
 
 
 def rank_environment(part: Part, local: int, here: int) -> dict[str, str]:
-    """Returns torchrun's variables for local rank `local` of the `here` on this machine. rank.sh sets the same."""
+    """Returns torchrun's environment variables for local rank `local`. rank.sh sets the same variables under mpirun.
+
+    here: the number of ranks on this machine.
+    """
     return {
         "RANK": str(part.first + local),
         "WORLD_SIZE": str(part.total),

@@ -22,58 +22,64 @@ _PARTIAL_MESSAGE = re.compile(rb"\x1e[a-z\d ;\r-]{0,40}\Z")
 class _MessageSource(Source):
     """The output of an mpirun or a remote shell, whose control messages go to `on_message` instead of being shown.
 
-    rank.sh and feeder.py write messages, because output is the only way back that ssh, srun and every mpirun have.
+    rank.sh and feeder.py embed these messages in their output, because that is the only channel back to the launcher
+    that ssh, srun and every mpirun provide.
     """
 
     def __init__(self, fd: int, sink: Sink, on_message: Callable[[list[str]], None]) -> None:
         super().__init__(fd, sink)
-        self._on_message, self._begun = on_message, b""
-        self._waited = 0.0, math.inf  # total seconds before the current read, and its start time
+        self._on_message, self._partial_message = on_message, b""
+        self._idle_clock = 0.0, math.inf  # total seconds before the current read, and its start time
 
     def idle(self) -> float:
-        before, since = self._waited
+        before, since = self._idle_clock
         return before + max(0.0, time.monotonic() - since)
 
     def _read(self, due: float) -> bytes | None:
-        self._waited = self.idle(), time.monotonic()
+        self._idle_clock = self.idle(), time.monotonic()
         chunk = super()._read(due)
-        self._waited = self.idle(), math.inf
+        self._idle_clock = self.idle(), math.inf
         if chunk is None:
-            rest, self._begun = self._begun, b""
+            rest, self._partial_message = self._partial_message, b""
             return rest or None
-        text = self._begun + chunk
+        text = self._partial_message + chunk
         for words in _MESSAGE.findall(text):
             self._on_message(words.decode().split())
         text = _MESSAGE.sub(b"", text)
         begun = _PARTIAL_MESSAGE.search(text[-64:])
-        self._begun = begun[0] if begun else b""
-        return text.removesuffix(self._begun)
+        self._partial_message = begun[0] if begun else b""
+        return text.removesuffix(self._partial_message)
 
 
 class Relay:
     """Forwards the output of a job's processes, with one thread for each pipe.
 
-    env: the ranks' variables, which say whether lines are tagged and logged. listens: keeps each rank's last errors.
+    env: the ranks' environment variables, which say whether lines are tagged with the rank and written to log files.
+    listens: whether to keep the end of each rank's standard error for last_words().
     """
 
     def __init__(self, env: Mapping[str, str], *, listens: bool = False) -> None:
-        self._out, self._errors = standard_sinks()
-        self._tags, self._logs, self._keeps_errors = "PYCOLL_RUN_TAG" in env, env.get("PYCOLL_RUN_LOGS", ""), listens
-        self._stop, self._running = os.pipe()  # The first is readable once the second is closed.
-        self._begun = threading.Event()
+        self._stdout_sink, self._stderr_sink = standard_sinks()
+        self._tags_lines, self._log_folder, self._keeps_errors = (
+            "PYCOLL_RUN_TAG" in env,
+            env.get("PYCOLL_RUN_LOGS", ""),
+            listens,
+        )
+        self._stop_read_fd, self._stop_write_fd = os.pipe()  # The first is readable once the second is closed.
+        self._may_show_output = threading.Event()
         self._threads: list[threading.Thread] = []
         self._fallback_readers: list[subprocess.Popen] = []
         self._error_sources: dict[int, tuple[Source, threading.Thread]] = {}
-        self._launchers: list[_MessageSource] = []
+        self._launcher_sources: list[_MessageSource] = []
         self._fds_to_close: list[int] = []  # descriptors that are closed at the end
 
     @contextmanager
     def pipes(
         self, rank: int | None = None, on_message: Callable[[list[str]], None] | None = None
     ) -> Iterator[tuple[int, int]]:
-        """Yields standard output and error for a rank, an mpirun or an ssh that is started inside the block.
+        """Yields the descriptors to pass as stdout and stderr to a rank, mpirun or ssh started inside the block.
 
-        on_message: is called with the words of each control message in that output.
+        on_message: is called with the words of each control message in that process's output.
         """
         ends: list[int] = []
 
@@ -83,16 +89,16 @@ class Relay:
             return ours
 
         try:
-            self._connect(rank, make, on_message)
+            self._connect_output(rank, make, on_message)
             yield ends[0], ends[-1]
         finally:
             for end in ends:
                 os.close(end)
 
     def named_pipes(self, folder: Path, rank: int) -> None:
-        """Creates named pipes for a rank's output. rank.sh leaves the output to mpirun if it finds none.
+        """Creates named pipes in `folder` for a rank's output. If rank.sh finds none, the output goes through mpirun.
 
-        Their names include this machine's, since a pipe in a shared folder does not lead to another machine.
+        The pipes' names include this machine's name, since a pipe in a shared folder does not reach another machine.
         """
 
         def make(sink: Sink, name: str) -> int:
@@ -107,21 +113,21 @@ class Relay:
             return ours
 
         with suppress(OSError):
-            self._connect(rank, make)
+            self._connect_output(rank, make)
 
     def begin(self) -> None:
         """Starts showing output.
 
         Output is held back until now, so that a user who reacts to it with a signal finds the handlers installed.
         """
-        self._begun.set()
+        self._may_show_output.set()
 
     def await_begin(self) -> None:
-        self._begun.wait()
+        self._may_show_output.wait()
 
     def idle(self) -> float:
-        """Returns the seconds spent waiting for an mpirun's output, without the time spent blocked in writing it."""
-        return min((source.idle() for source in self._launchers), default=0.0)
+        """Returns the total seconds spent waiting for mpirun's output, excluding the time spent forwarding it."""
+        return min((source.idle() for source in self._launcher_sources), default=0.0)
 
     def last_words(self, rank: int) -> list[str]:
         """Returns the last lines that an ended rank wrote to standard error."""
@@ -137,31 +143,31 @@ class Relay:
         for standby in self._fallback_readers:
             standby.kill()
             standby.wait()
-        os.close(self._running)
+        os.close(self._stop_write_fd)
         until = time.monotonic() + 5
         for thread in self._threads:
             thread.join(max(0.0, until - time.monotonic()) if hurried else None)
         if not any(thread.is_alive() for thread in self._threads):
-            for fd in (self._stop, *self._fds_to_close):
+            for fd in (self._stop_read_fd, *self._fds_to_close):
                 os.close(fd)
 
-    def _connect(
+    def _connect_output(
         self, rank: int | None, make: Callable[[Sink, str], int], on_message: Callable[[list[str]], None] | None = None
     ) -> None:
-        tag = tag_of(rank) if rank is not None and self._tags else b""
-        log = None if rank is None else log_of(self._logs, rank)
+        tag = tag_of(rank) if rank is not None and self._tags_lines else b""
+        log = None if rank is None else log_of(self._log_folder, rank)
         self._fds_to_close += [log.fd] if log else []
-        errors = self._out if rank is not None and (self._tags or self._logs) else self._errors
+        errors = self._stdout_sink if rank is not None and (self._tags_lines or self._log_folder) else self._stderr_sink
 
         def follow(sink: Sink, name: str) -> tuple[Source, threading.Thread]:
             fd = make(sink, name)
             if not on_message:
                 return self._start_forwarding(fd, sink, Source(fd, sink, tag, log))
-            self._launchers.append(_MessageSource(fd, sink, on_message))
-            return self._start_forwarding(fd, sink, self._launchers[-1])
+            self._launcher_sources.append(_MessageSource(fd, sink, on_message))
+            return self._start_forwarding(fd, sink, self._launcher_sources[-1])
 
-        follow(self._out, "out")
-        if errors is not self._out or self._keeps_errors:  # Else one pipe serves both, which keeps their order.
+        follow(self._stdout_sink, "out")
+        if errors is not self._stdout_sink or self._keeps_errors:  # Else one pipe serves both, which keeps their order.
             following = follow(errors, "errors")
             if rank is not None and self._keeps_errors:
                 self._error_sources[rank] = following
@@ -170,7 +176,7 @@ class Relay:
         # If we are killed, `cat` takes our place: a rank that prints while it saves its work must not fail for it.
         standby = subprocess.Popen(
             ["/bin/sh", "-c", "read -r _; exec cat <&2 2>/dev/null"],
-            stdin=self._stop,
+            stdin=self._stop_read_fd,
             stdout=sink.file.fd,
             stderr=fd,
             start_new_session=True,
@@ -178,7 +184,7 @@ class Relay:
 
         def copy() -> None:
             self.await_begin()
-            source.copy(self._stop)
+            source.copy(self._stop_read_fd)
             standby.kill()
             os.close(fd)
 

@@ -23,8 +23,9 @@ def forwarded() -> set[signal.Signals]:
 def recipients(folder: Path, number: int) -> set[int]:
     """Returns the processes to which a signal is forwarded: the ranks, but not their data loader workers.
 
-    A rank is a process that has called init(). If none has, it is the started process, or its child if that is a shell.
-    A rank's wrapper processes get the signal too, if they handle it or if it is meant to end the job.
+    A rank's process is the one that has called init(). Until then, it is the process that was started for the rank, or
+    that process's children if it is a shell. Wrapper processes above a rank get the signal too, if they have a handler
+    for it or if it is meant to end the job.
     """
     found = members(folder)
     parents = {pid: int(status(pid, "PPid") or 0) for pid, rank in found.items() if rank is not None}
@@ -44,18 +45,24 @@ def recipients(folder: Path, number: int) -> set[int]:
         while above in parents and above not in wrappers:
             wrappers.add(above)
             above = parents[above]
-    return ranks | {pid for pid in wrappers if number in ENDING or _catches(pid, number)}
+    return ranks | {pid for pid in wrappers if number in ENDING or _has_signal_handler(pid, number)}
 
 
 def signal_ranks(folder: str, number: int, launcher_host: str) -> None:
-    """Signals the ranks on a host of an mpirun, except on `launcher_host`, where `pycoll run` has done so itself."""
+    """Sends signal `number` to the job's ranks on this host. `pycoll run` calls it through a remote shell.
+
+    It does nothing on `launcher_host`, where `pycoll run` has signalled the ranks itself.
+    """
     for pid in recipients(Path(folder), number) if os.uname().nodename != launcher_host else ():
         kill(pid, number)
 
 
 @contextmanager
 def stopped(pids: Collection[int]) -> Iterator[None]:
-    """Stops the processes inside the block. They have sessions of their own, where Linux would ignore SIGTSTP."""
+    """Keeps the processes stopped with SIGSTOP for the duration of the block.
+
+    SIGTSTP would not do: the processes have sessions of their own, where Linux ignores it.
+    """
     # This shell continues them even if we are killed. A stopped rank would never see the SIGTERM that it then gets.
     line = ["/bin/sh", "-c", 'read -r _; kill -CONT "$@" 2>/dev/null', "sh", *map(str, pids)]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True):
@@ -66,7 +73,7 @@ def stopped(pids: Collection[int]) -> Iterator[None]:
 
 @contextmanager
 def on_ctrl_z(suspended: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
-    """Handles SIGTSTP inside the block: this process stops as usual, but within the context `suspended()`."""
+    """Makes Ctrl-Z (SIGTSTP) during the block enter `suspended()`, stop this process, and leave it on resuming."""
 
     def stop(_number: int, _frame: object) -> None:
         signal.signal(signal.SIGTSTP, signal.SIG_IGN)
@@ -83,7 +90,7 @@ def on_ctrl_z(suspended: Callable[[], AbstractContextManager[None]]) -> Iterator
         signal.signal(signal.SIGTSTP, before)
 
 
-def _catches(pid: int, number: int) -> bool:
+def _has_signal_handler(pid: int, number: int) -> bool:
     return bool(int(status(pid, "SigCgt") or "0", 16) >> (number - 1) & 1)
 
 

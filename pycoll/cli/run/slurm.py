@@ -12,12 +12,12 @@ from ..error import CommandError
 # This takes a host and a command, like ssh. The step gets all of the job's resources on the node, even beside others.
 _SRUN = "srun --quiet --overlap --whole --mpi=none --export=ALL -N1 -n1 --ntasks-per-node=1"
 REMOTE_SHELL = shlex.join(["sh", "-c", f'exec {_SRUN} --nodelist="$1" /bin/sh -c "$2"', "srun"])
-_NAMES = ("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_JOB_NODELIST", "SLURM_NODELIST")
+_JOB_VARIABLES = ("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_JOB_NODELIST", "SLURM_NODELIST")
 
 
 @dataclass(frozen=True)
 class Allocation:
-    """A Slurm job's nodes, with their tasks as slots, and the CPUs of each node if Slurm reports them."""
+    """A Slurm job's nodes, each with one slot per Slurm task, and each node's number of CPUs if Slurm reports it."""
 
     nodes: list[Host]
     cpus: list[int]
@@ -27,9 +27,9 @@ class Allocation:
         return sum(node.ranks for node in self.nodes)
 
     def hosts_for(self, ranks: int) -> list[Host]:
-        """Places ranks on the nodes' tasks in order.
+        """Returns the nodes with their numbers of ranks, filling each node's Slurm tasks in order.
 
-        If there are more ranks than tasks, the nodes share them evenly.
+        If there are more ranks than tasks, the ranks are divided evenly among the nodes.
         """
         return place(self.nodes if ranks <= self.tasks else [replace(node, slots=None) for node in self.nodes], ranks)
 
@@ -37,12 +37,13 @@ class Allocation:
 def changes_for_mpirun(ranks: int, *, is_local: bool) -> dict[str, str]:
     """Returns the Slurm variables to change for mpirun, with "" for those to unset. Outside Slurm there are none.
 
-    mpirun takes its hosts from the Slurm job, and a slot for each task. If all ranks are local, the job is hidden from
-    it. Otherwise each node gets `ranks` slots, and mpirun still starts its daemons by srun.
+    mpirun takes its hosts from the Slurm job, with one slot for each Slurm task. If all ranks are local, the changes
+    hide the Slurm job from mpirun. Otherwise they give each node `ranks` slots, and mpirun still starts its daemons by
+    srun.
     """
     if is_local:
-        return {name: "" for name in _NAMES if name in os.environ}
-    nodes = len(_counts("SLURM_TASKS_PER_NODE"))
+        return {name: "" for name in _JOB_VARIABLES if name in os.environ}
+    nodes = len(_counts_per_node("SLURM_TASKS_PER_NODE"))
     return {"SLURM_TASKS_PER_NODE": f"{ranks}(x{nodes})"} if nodes else {}
 
 
@@ -61,12 +62,12 @@ def allocation() -> Allocation | None:
         nodes = parse_hosts(name, os.environ[name])
     except InvalidArgument as error:
         raise CommandError(str(error)) from None
-    if len(tasks := _counts("SLURM_TASKS_PER_NODE")) == len(nodes):
+    if len(tasks := _counts_per_node("SLURM_TASKS_PER_NODE")) == len(nodes):
         nodes = [replace(node, slots=count) for node, count in zip(nodes, tasks, strict=True)]
-    return Allocation(nodes, _counts("SLURM_JOB_CPUS_PER_NODE"))
+    return Allocation(nodes, _counts_per_node("SLURM_JOB_CPUS_PER_NODE"))
 
 
-def _counts(name: str) -> list[int]:
+def _counts_per_node(name: str) -> list[int]:
     """Expands a variable such as "4(x2),3" into one number for each node."""
     found = re.findall(r"(\d+)(?:\(x(\d{1,6})\))?", os.environ.get(name, ""))
     return [int(count) for count, repeats in found for _ in range(int(repeats or 1))]

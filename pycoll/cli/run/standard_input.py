@@ -59,17 +59,17 @@ def has_data() -> bool:
 
 
 class Sender:
-    """Sends standard input to feeder.py as lines of text, each with a chunk. An empty chunk is the end.
+    """Sends standard input to rank 0's Feeder (feeder.py), one base64 chunk per line. An empty chunk is the end.
 
-    It copies a chunk without consuming it, and consumes what rank 0 has read. The rest stays for the next reader, such
-    as the `while read` loop that has started the job.
+    It peeks at each chunk, and later consumes only the bytes that rank 0 has read. The rest stays for the next reader,
+    such as the `while read` loop that has started the job.
     """
 
     def __init__(self, send: Callable[[str], None], size: int = CHUNK) -> None:
-        self._send, self._size = send, size
-        self._requests: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._send, self._max_chunk_bytes = send, size
+        self._chunk_requests: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._lock = threading.Lock()
-        self._count = self._sent = 0  # the last chunk that was asked for, and its bytes
+        self._chunk_number = self._chunk_bytes_sent = 0  # the last chunk that was asked for, and its bytes
         # _is_consumed means that the chunk could not be peeked at, and had to be read.
         self._is_consumed = self._has_ended = False
         threading.Thread(target=self._serve, daemon=True).start()
@@ -79,25 +79,28 @@ class Sender:
         with self._lock:
             if self._has_ended:
                 return
-            if words == ["input", str(self._count + 1)]:
-                self._consume(self._sent)
-                self._count += 1
-                self._requests.put(None)
-            elif words[:-1] == ["read", str(self._count)]:
+            if words == ["input", str(self._chunk_number + 1)]:
+                self._consume(self._chunk_bytes_sent)
+                self._chunk_number += 1
+                self._chunk_requests.put(None)
+            elif words[:-1] == ["read", str(self._chunk_number)]:
                 self._consume(int(words[-1]))
                 self._has_ended = True
 
     def _consume(self, count: int) -> None:
-        if self._is_consumed and count < self._sent:
-            say(f"{self._sent - count} bytes of standard input were read ahead, and are lost; </dev/null avoids that")
+        if self._is_consumed and count < self._chunk_bytes_sent:
+            say(
+                f"{self._chunk_bytes_sent - count} bytes of standard input were read ahead, and are lost; "
+                "</dev/null avoids that"
+            )
         with suppress(OSError):
             if count and not self._is_consumed and select.select([0], [], [], 0)[0]:
                 os.read(0, count)
-        self._sent = 0
+        self._chunk_bytes_sent = 0
 
     def _serve(self) -> None:
         while True:
-            self._requests.get()
+            self._chunk_requests.get()
             while (chunk := self._next_chunk() if has_data() else b"") is None:
                 continue
             self._send(f"input {base64.b64encode(chunk).decode()}\n")
@@ -110,13 +113,13 @@ class Sender:
         with self._lock:
             chunk, self._is_consumed = b"", False
             try:
-                chunk = chunk if self._has_ended else _peek(self._size)
+                chunk = chunk if self._has_ended else _peek(self._max_chunk_bytes)
             except BlockingIOError:
                 return None
             except OSError:
                 with suppress(OSError):  # Input that cannot be read has ended.
-                    chunk, self._is_consumed = os.read(0, self._size), True
-            self._sent = len(chunk)
+                    chunk, self._is_consumed = os.read(0, self._max_chunk_bytes), True
+            self._chunk_bytes_sent = len(chunk)
             return chunk
 
 
@@ -125,19 +128,19 @@ def _peek(size: int) -> bytes:
     mode = os.fstat(0).st_mode
     if stat.S_ISSOCK(mode):
         buffer = ctypes.create_string_buffer(size)
-        length = _checked(_libc.recv(0, buffer, ctypes.c_size_t(size), socket.MSG_PEEK | socket.MSG_DONTWAIT))
+        length = _check_libc_result(_libc.recv(0, buffer, ctypes.c_size_t(size), socket.MSG_PEEK | socket.MSG_DONTWAIT))
         return buffer.raw[:length]
     if not stat.S_ISFIFO(mode):
         return os.pread(0, size, os.lseek(0, 0, os.SEEK_CUR))
     reading, writing = os.pipe()
     try:
-        return os.read(reading, _checked(_libc.tee(0, writing, ctypes.c_size_t(size), os.SPLICE_F_NONBLOCK)))
+        return os.read(reading, _check_libc_result(_libc.tee(0, writing, ctypes.c_size_t(size), os.SPLICE_F_NONBLOCK)))
     finally:
         os.close(reading)
         os.close(writing)
 
 
-def _checked(result: int) -> int:
+def _check_libc_result(result: int) -> int:
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return result

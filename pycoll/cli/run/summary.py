@@ -7,7 +7,7 @@ from ...runtime.monitor.failures import FOLLOWING
 
 
 def causes_first(ends: Mapping[int, str]) -> list[int]:
-    """Returns the failed ranks, with those whose error only follows from another's last.
+    """Returns the failed ranks, ordered so that ranks whose error is only a consequence of another failure come last.
 
     ends: how each rank failed, in the order seen, such as "KeyError: 'x'" or "was ended by SIGKILL".
     """

@@ -40,17 +40,17 @@ class Job:
     """The running ranks of a job on this machine, and the state of their supervision.
 
     processes: the mpirun, or the ranks if pycoll has started them itself; they end when the ranks do
-    folder: what every process of the job on this machine has as PYCOLL_RUN_DIR in its environment
-    ended: the ranks that have ended so far, with their exit codes
-    output: forwards their output
-    reporting: how many ranks of an mpirun report their own exit codes, which then override that of the mpirun
-    is_remote: whether a rank that has ended ran on a host that does not see the folder
+    folder: the job's temporary folder, which each of its processes on this machine has as PYCOLL_RUN_DIR
+    ended: returns the ranks that have ended so far, with their exit codes
+    output: forwards the ranks' output
+    reporting: how many ranks of an mpirun report their own exit codes, which then override mpirun's exit code
+    is_remote: returns whether a rank that has ended ran on a host that does not see `folder`
     forward: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed
     elastic: how many ranks may be lost, and how they are restarted
     roster: the members of an elastic job
     forward_report: sends changes of membership to the launcher, if this is one host of several
-    history: the log of their starts and exits
+    history: the log of the ranks' starts and exits
     """
 
     processes: list[subprocess.Popen]
@@ -120,9 +120,9 @@ class Job:
             self.history.note("rank ended", rank=rank, code=code, how=fate(code), error=error, last_words=words)
 
     def follow_members(self, roster: Roster, ended: dict[int, int]) -> None:
-        """Updates the roster from the ranks' reports.
+        """Updates the roster from the ranks' state reports, and then from the exit codes in `ended`.
 
-        The exit codes were read first, so none is newer than the reports.
+        `ended` must have been read before this call, so that all reports of a rank are applied before its exit.
         """
         while not self.reports.empty():
             roster.record(self.reports.get())
@@ -212,7 +212,7 @@ class Job:
             self.give_up = now
 
     def early_exit_reason(self, rank: int, ended: Collection[int]) -> str:
-        """Returns why others wait in vain for a rank that has exited with 0, or "" if none does."""
+        """Returns an error text if `rank` exited with code 0 while other ranks wait for it in init(), and else ""."""
         now = time.monotonic()
         if now - self.last_check.setdefault(rank, now) < _CHECK_INTERVAL:
             return ""
@@ -237,7 +237,7 @@ class Job:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Stops this machine's ranks and their children inside the block."""
+        """Keeps this machine's ranks and their children stopped (SIGSTOP) for the duration of the block."""
         ranks = {pid for pid, rank in members(self.folder).items() if rank is not None}
         self.is_suspended = True
         with stopped(ranks or (set() if self.reporting else self.children())):  # /proc may be hidden.
@@ -247,7 +247,7 @@ class Job:
     def lingers(self) -> bool:
         """Returns whether an mpirun outlives the ranks, as it does while a rank's child keeps its descriptors open.
 
-        Time during which its output was blocked by a slow reader does not count.
+        Time during which a slow reader blocked mpirun's output does not count towards the _MPIRUN_LINGER seconds.
         """
         if not self.reporting or self.unreported():
             return False
@@ -313,7 +313,7 @@ class Job:
             time.sleep(0.1)
 
     def end(self) -> None:
-        """Sends SIGTERM to the ranks and their launcher, then to whatever they left behind, and then SIGKILL to all."""
+        """Sends SIGTERM to the ranks and their mpirun, then to the job's other processes, and then SIGKILL to all."""
         ranks = self.children() | recipients(self.folder, signal.SIGTERM)
         self.end_by(signal.SIGTERM, _KILL_DELAY, lambda pid: pid in ranks)
         self.end_by(signal.SIGTERM, _KILL_DELAY, lambda pid: pid not in ranks)
@@ -332,7 +332,7 @@ class Job:
         return sorted(set(range(self.reporting)) - self.ended().keys())
 
     def code(self) -> int:
-        """Returns the job's exit code: 128 + the terminating signal, else the first failed rank's, else the launcher's.
+        """Returns the job's exit code: 128 + the terminating signal, else the first failed rank's code, else mpirun's.
 
         It is 0 only if every rank exited with 0, or in an elastic job if the minimum number of ranks did.
         """

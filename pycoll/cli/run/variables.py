@@ -1,4 +1,4 @@
-"""Chooses the environment variables that ranks get beyond the launcher's, and those that are sent to other hosts."""
+"""Chooses the environment variables that `pycoll run` sets for the ranks, and those that it forwards to other hosts."""
 
 import argparse
 import os
@@ -18,7 +18,7 @@ from ..error import CommandError
 from .outputs import outputs_of
 
 _SEARCH_PATHS = ("PATH", "LD_LIBRARY_PATH")
-_PREFIXES = (
+_FORWARDED_PREFIXES = (
     "PYCOLL_",
     "PYTHON",
     "OMP_",
@@ -34,8 +34,8 @@ _PREFIXES = (
     "XLA_",
     "KERAS_",
 )
-_HOST_SPECIFIC = ("PYCOLL_ADDRESS", "PYCOLL_SITE", "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS")
-_SECRET = re.compile("(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL)S?(_|$)|^PYCOLL_JOIN$")
+_HOST_SPECIFIC_VARIABLES = ("PYCOLL_ADDRESS", "PYCOLL_SITE", "CUDA_VISIBLE_DEVICES", "JAX_LOCAL_DEVICE_IDS")
+_SECRET_NAME_PATTERN = re.compile("(KEY|TOKEN|SECRET|PASSWORD|PASSWD|CREDENTIAL)S?(_|$)|^PYCOLL_JOIN$")
 
 
 @dataclass
@@ -47,9 +47,9 @@ class Variables:
 
 
 def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
-    """Returns the ranks' variables, in which options override inherited values.
+    """Returns the environment variables to set for the ranks. Command-line options override inherited values.
 
-    elsewhere: ranks run on other hosts, which inherit nothing.
+    elsewhere: whether ranks run on other hosts, which inherit nothing, so that relevant variables must be forwarded.
     """
     named, given = _parse_env_options(args.env)
     chosen = {"PYTHONUNBUFFERED": "1"} | outputs_of(args)  # Python would write late into a pipe.
@@ -72,12 +72,17 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     env = {
         name: value for name, value in os.environ.items() if name in named or (elsewhere and _is_forwarded(name))
     } | chosen
-    private = {name: env.pop(name) for name in list(env) if _SECRET.search(name) or name in named - chosen.keys()}
+    private = {
+        name: env.pop(name) for name in list(env) if _SECRET_NAME_PATTERN.search(name) or name in named - chosen.keys()
+    }
     return Variables(env, private | {"PYCOLL_RUN_KEY": draw().secret})
 
 
 def sites_of(hosts: Iterable[Host]) -> str:
-    """Returns PYCOLL_SITES for the ranks that mpirun starts, which all get the same variables."""
+    """Returns the value of PYCOLL_SITES, which lists each site's hosts, such as "a,b/c,d".
+
+    It is for ranks that mpirun starts: they all get the same variables, so each cannot be given its own PYCOLL_SITE.
+    """
     sites: dict[str, dict[str, None]] = {}
     for host in hosts:
         if host.site:
@@ -108,7 +113,10 @@ def transport_of(args: argparse.Namespace) -> str:
 
 
 def adopt(sent: Mapping[str, str]) -> dict[str, str]:
-    """Adds the launcher's variables to this host's environment, and returns them. Its search paths come first."""
+    """Adds the variables that the launcher sent to this process's environment, and returns them as they were set.
+
+    In PATH and LD_LIBRARY_PATH, the launcher's folders come before this host's own.
+    """
     env = dict(sent)
     for name in env.keys() & os.environ.keys() & {*_SEARCH_PATHS}:
         folders = [folder for path in (env[name], os.environ[name]) if path for folder in path.split(os.pathsep)]
@@ -122,8 +130,8 @@ def _gloo_variables(args: argparse.Namespace) -> dict[str, str]:
 
 
 def _is_forwarded(name: str) -> bool:
-    is_setting = name.startswith(_PREFIXES) and not name.startswith("PYCOLL_RUN_")
-    return name in _SEARCH_PATHS or (is_setting and name not in _HOST_SPECIFIC)
+    is_setting = name.startswith(_FORWARDED_PREFIXES) and not name.startswith("PYCOLL_RUN_")
+    return name in _SEARCH_PATHS or (is_setting and name not in _HOST_SPECIFIC_VARIABLES)
 
 
 def _parse_env_options(settings: list[str]) -> tuple[set[str], dict[str, str]]:

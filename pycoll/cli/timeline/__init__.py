@@ -21,20 +21,20 @@ def add_parser(commands: argparse._SubParsersAction) -> None:
         "--steps", type=int, default=5, metavar="N", help="list the N steps that lost most time (default: 5)"
     )
     summary.add_argument("--json", action="store_true", help="print the full summary, with every step, as JSON")
-    summary.set_defaults(main=_summary)
+    summary.set_defaults(main=_run_summary)
     parts = actions.add_parser("split", help="write one file per rank, for HTA and TraceLens")
     parts.add_argument("file", type=Path, metavar="FILE", help="a trace from `pycoll run --timeline`")
     parts.add_argument("directory", type=Path, metavar="DIR", help="output folder")
-    parts.set_defaults(main=_split)
+    parts.set_defaults(main=_run_split)
 
 
-def _summary(args: argparse.Namespace) -> int:
+def _run_summary(args: argparse.Namespace) -> int:
     summary = summarize(read(args.file))
     print(json.dumps(summary) if args.json else as_text(summary, max(args.steps, 0)))
     return 0
 
 
-def _split(args: argparse.Namespace) -> int:
+def _run_split(args: argparse.Namespace) -> int:
     try:
         print(*split(read(args.file), args.directory), sep="\n")
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Reads a timeline, and checks all that its summary and its split rely on."""
+"""Reads a timeline file, and validates every field that `pycoll timeline summary` and `split` rely on."""
 
 from pathlib import Path
 from typing import Any
@@ -10,25 +10,25 @@ from ...runtime.monitor.timeline import VERSION
 from ..error import CommandError
 
 MOST_BYTES = 8 << 30  # of JSON; parsing takes several times as much memory
-_NUMBER = (int, float)
+_NUMBER_TYPES = (int, float)
 _Fields = dict[str, Any]  # names, and the types of their values
 
 _RANK_FIELDS: _Fields = {
     "rank": int,
     "host": str,
-    "clock_uncertainty_us": (*_NUMBER, type(None)),
+    "clock_uncertainty_us": (*_NUMBER_TYPES, type(None)),
     "dropped_events": int,
 }
-_OPTIONAL_RANK_FIELDS: _Fields = {"codec_seconds": _NUMBER}  # Earlier releases did not write these.
-_EVENT_FIELDS: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER}
-_SLICE_FIELDS: _Fields = _EVENT_FIELDS | {"cat": str, "dur": _NUMBER, "args": dict}
-_PHASES: dict[str, _Fields] = {
+_OPTIONAL_RANK_FIELDS: _Fields = {"codec_seconds": _NUMBER_TYPES}  # Earlier releases did not write these.
+_EVENT_FIELDS: _Fields = {"name": str, "pid": int, "tid": int, "ts": _NUMBER_TYPES}
+_SLICE_FIELDS: _Fields = _EVENT_FIELDS | {"cat": str, "dur": _NUMBER_TYPES, "args": dict}
+_FIELDS_BY_PHASE: dict[str, _Fields] = {
     "X": _SLICE_FIELDS,
     "M": _EVENT_FIELDS,
     "s": _EVENT_FIELDS | {"cat": str},
     "f": _EVENT_FIELDS | {"cat": str},
 }
-_ARGUMENTS: dict[str, _Fields] = {
+_ARGS_FIELDS_BY_CATEGORY: dict[str, _Fields] = {
     "compute": {},
     "codec": {},
     "step": {"step": int},
@@ -44,7 +44,7 @@ def read(path: Path) -> dict[str, Any]:
             raise CommandError(f"{path}: wanted a timeline that pycoll has written")
         check_version("timeline", path, trace.get("schemaVersion", 1), VERSION)
         try:
-            _check(trace)
+            _check_trace(trace)
         except ValueError as error:
             raise damaged("timeline", path, str(error)) from None
         if not is_intact:
@@ -55,7 +55,7 @@ def read(path: Path) -> dict[str, Any]:
     return trace
 
 
-def _check(trace: dict[str, Any]) -> None:
+def _check_trace(trace: dict[str, Any]) -> None:
     _check_fields("it", trace, {"pycoll": dict, "distributedInfo": dict, "traceEvents": list})
     metadata = trace["pycoll"]
     _check_fields('its part "pycoll"', metadata, {"ranks": list, "missing_ranks": list})
@@ -73,12 +73,14 @@ def _check(trace: dict[str, Any]) -> None:
     for number, event in enumerate(trace["traceEvents"]):
         where = f"event {number}"
         _check_fields(where, event, {"ph": str, "cat": str} if _has_key(event, "cat") else {"ph": str})
-        is_summarized = event.get("cat") in _ARGUMENTS
+        is_summarized = event.get("cat") in _ARGS_FIELDS_BY_CATEGORY
         _check_fields(
-            where, event, _SLICE_FIELDS if is_summarized else _PHASES.get(event["ph"], {"name": str, "pid": int})
+            where,
+            event,
+            _SLICE_FIELDS if is_summarized else _FIELDS_BY_PHASE.get(event["ph"], {"name": str, "pid": int}),
         )
         if is_summarized:
-            _check_fields(f'"args" of {where}', event["args"], _ARGUMENTS[event["cat"]])
+            _check_fields(f'"args" of {where}', event["args"], _ARGS_FIELDS_BY_CATEGORY[event["cat"]])
             if event["dur"] < 0 or event["pid"] not in ranks:
                 raise ValueError(f"{where} lasts {event['dur']} µs on rank {event['pid']}, which is impossible")
 
@@ -92,5 +94,5 @@ def _check_fields(where: str, value: Any, fields: _Fields) -> None:
         if not _has_key(value, name):
             raise ValueError(f'{where} has no "{name}"')
         field = value[name]
-        if not isinstance(field, kind) or (isinstance(field, _NUMBER) and not abs(field) < 1 << 64):
+        if not isinstance(field, kind) or (isinstance(field, _NUMBER_TYPES) and not abs(field) < 1 << 64):
             raise ValueError(f'{where} has {field!r:.40} for "{name}"')

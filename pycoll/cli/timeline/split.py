@@ -1,6 +1,7 @@
 """Splits a timeline into one file per rank, each shaped like a GPU trace.
 
-The analyses of HTA and TraceLens look only at kernels on streams, and know communication by the name "nccl...Kernel".
+The trace analyzers HTA (Holistic Trace Analysis) and TraceLens look only at kernels on streams, and recognize
+communication by the name "nccl...Kernel".
 """
 
 from collections import defaultdict

@@ -14,7 +14,7 @@ from ..table import table
 
 
 class _IntervalUnion:
-    """The union of the time intervals of some slices."""
+    """The union of the time intervals of some trace events ("slices", which have a start and a duration)."""
 
     def __init__(self, slices: Iterable[Slice]) -> None:
         edges = [0.0, 0.0]
@@ -24,12 +24,15 @@ class _IntervalUnion:
             edges[-1] = max(edges[-1], end)
         self.spans = np.reshape(edges, (-1, 2))
         # For each edge, this is the time that is covered up to it.
-        self._covered_before = np.concatenate([[0], np.repeat(np.diff(self.spans).cumsum(), 2)[:-1]])
-        self.seconds = float(self._covered_before[-1]) / 1e6
+        self._covered_us_before_edge = np.concatenate([[0], np.repeat(np.diff(self.spans).cumsum(), 2)[:-1]])
+        self.seconds = float(self._covered_us_before_edge[-1]) / 1e6
 
     def within(self, spans: Any) -> np.ndarray:
         """Returns how many seconds of each [begin, end] span the union covers."""
-        return np.diff(np.interp(np.reshape(spans, (-1, 2)), self.spans.ravel(), self._covered_before)).ravel() / 1e6
+        return (
+            np.diff(np.interp(np.reshape(spans, (-1, 2)), self.spans.ravel(), self._covered_us_before_edge)).ravel()
+            / 1e6
+        )
 
 
 def summarize(trace: dict[str, Any]) -> dict[str, Any]:
@@ -58,12 +61,12 @@ def summarize(trace: dict[str, Any]) -> dict[str, Any]:
     return {
         "ranks": ranks,
         "missing_ranks": trace["pycoll"]["missing_ranks"],
-        "steps": [_step(number, seconds) for number, seconds in sorted(steps.items())],
+        "steps": [_summarize_step(number, seconds) for number, seconds in sorted(steps.items())],
         "codecs": codecs,
     }
 
 
-def _step(number: int, seconds: dict[int, float]) -> dict[str, Any]:
+def _summarize_step(number: int, seconds: dict[int, float]) -> dict[str, Any]:
     slowest = max(seconds, key=seconds.__getitem__)
     lost = seconds[slowest] - statistics.median_low(seconds.values())
     return {"step": number, "slowest": slowest, "compute_seconds": seconds[slowest], "lost_seconds": lost}
@@ -83,11 +86,11 @@ def as_text(summary: dict[str, Any], most_steps: int) -> str:
         "clock",
         "dropped",
     ]
-    parts = [table(names, (_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>>")]
+    parts = [table(names, (_rank_row(rank, slowest) for rank in summary["ranks"]), "><>>>>>>>>")]
     if summary["missing_ranks"]:
         parts.append(f"no events from {named_ranks(summary['missing_ranks'])}")
     worst = sorted(summary["steps"], key=lambda step: -step["lost_seconds"])[:most_steps]
-    steps = [[step["step"], step["slowest"], *_durations(step, "compute", "lost")] for step in worst]
+    steps = [[step["step"], step["slowest"], *_format_durations(step, "compute", "lost")] for step in worst]
     if steps:
         parts.append(table(["step", "slowest rank", "its compute", "more than the median"], sorted(steps), ">>>>"))
     elif not summary["steps"]:
@@ -99,13 +102,13 @@ def as_text(summary: dict[str, Any], most_steps: int) -> str:
     return "\n\n".join([*parts, table(["codec", "operations of all ranks", "bytes", "wire bytes"], codecs, "<>>>")])
 
 
-def _durations(entry: dict[str, Any], *names: str) -> list[str]:
+def _format_durations(entry: dict[str, Any], *names: str) -> list[str]:
     return [duration(entry[f"{name}_seconds"] * 1e9) for name in names]
 
 
-def _row(rank: dict[str, Any], slowest: Counter[int]) -> list[object]:
+def _rank_row(rank: dict[str, Any], slowest: Counter[int]) -> list[object]:
     uncertainty = rank["clock_uncertainty_us"]
     clock = "not aligned" if uncertainty is None else f"± {duration(uncertainty * 1e3)}" if uncertainty else "exact"
-    times = [*_durations(rank, "compute", "communication", "exposed"), f"{rank['overlap']:.0%}"]
-    times += _durations(rank, "codec")
+    times = [*_format_durations(rank, "compute", "communication", "exposed"), f"{rank['overlap']:.0%}"]
+    times += _format_durations(rank, "codec")
     return [rank["rank"], rank["host"], *times, counted(slowest[rank["rank"]], "step"), clock, rank["dropped_events"]]

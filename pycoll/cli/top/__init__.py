@@ -45,7 +45,7 @@ def main(args: argparse.Namespace) -> int:
     with closing(choice.choose(args)) as job, suppress(KeyboardInterrupt):
         updates = islice(views(job, args.interval), 1 if args.once else None)
         if args.record:
-            _record(job, args.record)
+            _write_flight_records(job, args.record)
         elif args.json:
             for view in updates:
                 print(json.dumps(view), flush=True)
@@ -60,7 +60,7 @@ def main(args: argparse.Namespace) -> int:
     return 0
 
 
-def _record(job: RunningJob, folder: Path) -> None:
+def _write_flight_records(job: RunningJob, folder: Path) -> None:
     reports, prefix = job.records(), flight_prefix()
     try:
         for report in reports:

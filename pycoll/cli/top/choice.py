@@ -37,7 +37,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def choose(args: argparse.Namespace, *, certified: bool = False) -> RunningJob:
     """Returns the job that --job or --at selects, or by default the newest on this machine.
 
-    certified: the environment's certificate is also presented to the ranks on this machine.
+    certified: authenticate with the certificate from PYCOLL_IDENTITY or the secret even to ranks on this machine, and
+        raise CommandError if several jobs match.
     """
     if args.at:
         return _job_at(args.at, args.command)

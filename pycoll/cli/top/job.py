@@ -1,4 +1,4 @@
-"""Queries a running job from outside. A rank on this machine supplies the others' addresses and the credentials."""
+"""Queries a running job from outside. One of its ranks supplies the addresses of all ranks."""
 
 import json
 import time
@@ -20,36 +20,37 @@ _TREE_TIMEOUT, _RANKS_PER_SECOND = 3.0, 100
 
 
 class RunningJob:
-    """A client of the monitors of all ranks in a running job.
+    """A client that queries the monitor (the status server) of each rank in a running job.
 
-    key: the job's key, with which ranks are queried at their ports. Without it, `description` comes from a rank on this
-    machine, and has the monitors' key or an observer's credentials.
+    description: one rank's answer to a "job" request, which lists the addresses of all ranks.
+    key: the job's key, with which ranks are queried at their ports. Without it, `description` must come from a rank on
+        this machine, and then includes the monitors' key or an observer's credentials.
     """
 
     def __init__(self, description: dict[str, Any], key: Key | None = None) -> None:
         self.id, self.program, self.run_dir = description["id"], description["program"], description["run_dir"]
-        self._by_port = key is not None
+        self._connects_by_port = key is not None
         if key:
-            self._access = access_key(key)
+            self._access_key = access_key(key)
         else:
-            self._access = Key(
+            self._access_key = Key(
                 description["secret"], "given", _guard_of(description["credentials"]), encrypts=description["encrypts"]
             )
-        self.ranks = self._addresses(description)
+        self.ranks = self._parse_addresses(description)
         self._timeout, self._generation = _FIRST_TIMEOUT, 0
         self.missed: Missed = {}  # as of the last poll
-        self._ended: set[str] = set()  # names of the monitors that had ended at the last poll
+        self._ended_monitors: set[str] = set()  # names of the monitors that had ended at the last poll
 
     @cached_property
     def _client(self) -> Client:
-        return Client(by_port=self._by_port)
+        return Client(by_port=self._connects_by_port)
 
     @cached_property
     def _local_monitors(self) -> set[str]:
         return {address.name for address in on_this_machine()}
 
     def poll(self) -> dict[int, Report]:
-        """Returns Report.recent() of each rank that answers."""
+        """Returns a report with only the recent events from each rank that answers, by rank."""
         begin = time.monotonic()
         reports = self._fetch_reports(self._timeout)
         if reports:
@@ -66,7 +67,7 @@ class RunningJob:
         """Replaces the ranks' addresses with those that `rank` knows. Returns False if it does not answer."""
         answers = self._client.ask([self.ranks[rank]], b"job", seconds)
         for answer in answers.values():
-            self.ranks = self._addresses(json.loads(answer))
+            self.ranks = self._parse_addresses(json.loads(answer))
         return bool(answers)
 
     def records(self) -> list[Report]:
@@ -79,7 +80,7 @@ class RunningJob:
         A rank that its peers report as silent does not count as ended, since a request to an unreachable host may fail
         with the same error as one to an ended rank.
         """
-        return rank not in self.missed and self.ranks[rank].name in self._ended
+        return rank not in self.missed and self.ranks[rank].name in self._ended_monitors
 
     def close(self) -> None:
         self._client.close()
@@ -89,8 +90,8 @@ class RunningJob:
         """The reason that a rank of a secure job last gave for denying a request, or ""."""
         return self._client.denial
 
-    def _addresses(self, description: dict[str, Any]) -> dict[int, Address]:
-        return {rank: Address(*at)._replace(access=self._access) for rank, at in sorted(description["ranks"])}
+    def _parse_addresses(self, description: dict[str, Any]) -> dict[int, Address]:
+        return {rank: Address(*at)._replace(access=self._access_key) for rank, at in sorted(description["ranks"])}
 
     def _fetch_reports(self, seconds: float) -> dict[int, Report]:
         reports: dict[int, Report] = {}
@@ -100,8 +101,8 @@ class RunningJob:
             seconds = _TREE_TIMEOUT + len(addresses) / _RANKS_PER_SECOND
             # Local ranks come first, since remote ones may be unable to connect to this machine.
             addresses.sort(key=lambda address: address.name not in self._local_monitors)
-        answers, self._ended = survey(self._client, addresses, b"look", seconds)
-        for rank, answer in self._by_rank(answers).items():
+        answers, self._ended_monitors = survey(self._client, addresses, b"look", seconds)
+        for rank, answer in self._answers_by_rank(answers).items():
             silent, _, report = answer.partition(b"\n")
             reports[rank] = Report.unpack(report)
             for silence in map(Silence._make, json.loads(silent)):
@@ -112,9 +113,9 @@ class RunningJob:
 
     def ask(self, request: bytes, seconds: float) -> dict[int, bytes]:
         """Sends the request directly to every rank, and returns the answers that arrive in time, by rank."""
-        return self._by_rank(self._client.ask(self.ranks.values(), request, seconds))
+        return self._answers_by_rank(self._client.ask(self.ranks.values(), request, seconds))
 
-    def _by_rank(self, answers: dict[str, bytes]) -> dict[int, bytes]:
+    def _answers_by_rank(self, answers: dict[str, bytes]) -> dict[int, bytes]:
         return {rank: answers[at.name] for rank, at in self.ranks.items() if at.name in answers}
 
 

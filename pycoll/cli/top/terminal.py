@@ -12,8 +12,8 @@ from ...base.logger import counted, named_ranks
 from ...runtime.monitor.units import duration, size
 from .view import View
 
-_SHARES = ("compute", "waiting", "wire", "codec")
-_COLUMNS = ("rank", "host", "step", "operation", "bandwidth", *_SHARES, "waiting for", "at")
+_TIME_SHARE_COLUMNS = ("compute", "waiting", "wire", "codec")
+_COLUMNS = ("rank", "host", "step", "operation", "bandwidth", *_TIME_SHARE_COLUMNS, "waiting for", "at")
 # Terminals with fewer characters in a line than _FULL_WIDTH show only _NARROW_COLUMNS.
 _NARROW_COLUMNS, _FULL_WIDTH = ("rank", "operation", "bandwidth", "waiting", "waiting for"), 130
 _LEFT_ALIGNED = ("host", "operation", "waiting for", "at")

@@ -27,7 +27,7 @@ def views(job: RunningJob, interval: float) -> Iterator[View]:
         reports = _add_pending_waits(job.poll())
         if not reports and all(map(job.has_ended, job.ranks)):
             return
-        yield _view(job, reports, before)
+        yield _build_view(job, reports, before)
         before |= reports
 
 
@@ -40,7 +40,7 @@ def _add_pending_waits(reports: dict[int, Report]) -> dict[int, Report]:
     return reports
 
 
-def _view(job: RunningJob, reports: Mapping[int, Report], before: Mapping[int, Report]) -> View:
+def _build_view(job: RunningJob, reports: Mapping[int, Report], before: Mapping[int, Report]) -> View:
     waits, verdict = waits_of(list(reports.values())), diagnose_live(list(reports.values()), job.missed)
     rows = {rank: _row(report, before.get(rank, report), waits.get(rank)) for rank, report in reports.items()}
     compute = {rank: row["shares"]["compute"] for rank, row in rows.items()}

@@ -24,24 +24,24 @@ class _Server(ThreadingHTTPServer):
     def __init__(self, address: tuple[str, int]) -> None:
         super().__init__(address, _Handler)
         self.token = secrets.token_urlsafe(16)
-        self._views, self._count = deque[bytes](maxlen=_MAX_VIEWS), 0
-        self._published = threading.Condition()
+        self._views, self._published_count = deque[bytes](maxlen=_MAX_VIEWS), 0
+        self._view_published = threading.Condition()
 
     def publish(self, view: View | None) -> None:
         """Sends a view to all open pages. None means that the job has ended."""
-        with self._published:
+        with self._view_published:
             self._views.append(f"data: {json.dumps(view)}\n\n".encode())
-            self._count += 1
-            self._published.notify_all()
+            self._published_count += 1
+            self._view_published.notify_all()
 
     def stream(self) -> Iterator[bytes]:
         sent = 0
         while True:
-            with self._published:
-                if self._count == sent:
-                    self._published.wait(_Handler.timeout)
-                new = [self._views[i] for i in range(-min(self._count - sent, _MAX_VIEWS), 0)]
-                sent = self._count
+            with self._view_published:
+                if self._published_count == sent:
+                    self._view_published.wait(_Handler.timeout)
+                new = [self._views[i] for i in range(-min(self._published_count - sent, _MAX_VIEWS), 0)]
+                sent = self._published_count
             yield b"".join(new) or b":\n\n"
 
 
