@@ -112,7 +112,7 @@ _LAZY_EXPORTS = {
 
 migrations.serve_pickled_modules()
 
-_attribute = lazy.attributes(__name__, _LAZY_EXPORTS)
+_load_lazy_attribute = lazy.attributes(__name__, _LAZY_EXPORTS)
 
 
 def __getattr__(name: str) -> Any:
@@ -121,7 +121,7 @@ def __getattr__(name: str) -> Any:
 
         if avoids_torch():
             return LazyDistributedOptimizer()
-    return _attribute(name)
+    return _load_lazy_attribute(name)
 
 
 def __dir__() -> list[str]:

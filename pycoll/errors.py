@@ -45,8 +45,10 @@ class Timeout(Error, TimeoutError):
 
 
 class PartitionLost(Error):
-    """This rank is in a network partition with too few ranks. The others may continue, but this rank must not. See
-    docs/reference/failures.md."""
+    """This rank is in a network partition with too few ranks to continue.
+
+    The ranks outside this partition may continue, but this rank must not. See docs/reference/failures.md.
+    """
 
 
 class TransportError(Error):

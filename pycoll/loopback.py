@@ -34,19 +34,19 @@ class ThreadRendezvous(Rendezvous):
 def run[T](size: int, function: Callable[[Communicator], T], timeout: float | None = None) -> list[T]:
     """Calls ``function(comm)`` in `size` threads, each a rank with its own communicator.
 
-    The ranks use the same shared-memory code as the ranks of a node. Python runs one thread at a time, but they run in
-    parallel inside pycoll's calls.
+    The ranks communicate by the same shared-memory code as the ranks of a node. Python runs one thread at a time, but
+    the threads run in parallel inside pycoll's calls.
 
     Args:
         size: at least 1.
-        timeout: deadline of every operation in seconds (300, or PYCOLL_TIMEOUT).
+        timeout: deadline of every operation in seconds (default: PYCOLL_TIMEOUT, or else 300).
 
     Returns:
         The return value of each call, in rank order.
 
     Raises:
-        Whatever a rank's call raised first; the other ranks' operations then raise PeerFailed, on communicators split
-        from theirs too.
+        The first exception that `function` raised on any rank. The other ranks' operations then raise PeerFailed, also
+        on communicators split from `comm`.
     """
     check_whole("loopback", "size", size, 1)
     settings = Settings.from_environment(timeout, "shm")

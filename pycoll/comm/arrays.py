@@ -1,4 +1,4 @@
-"""Allocates the output of a collective that got no `out`, in the same array library as its input."""
+"""Allocates the output array of a collective called without `out`, in the same array library as its input."""
 
 import math
 import operator
@@ -15,7 +15,7 @@ from .types import Counts
 def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
     """Validates per-rank element counts and returns them as a list of ints, or None if `counts` is None.
 
-    what: the operation and the argument, as an InvalidArgument names them.
+    what: the prefix of error messages, such as "allgather: counts".
     """
     if counts is None:
         return None
@@ -33,12 +33,12 @@ def whole_counts(what: str, counts: Counts | None) -> list[int] | None:
 
 
 def all_chunks(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
-    """Allocates an output for the arrays of all ranks, each like x or of `counts` elements."""
+    """Allocates an output with room for every rank's chunk: `size` arrays like x, or else sum(counts) elements."""
     return _allocate_like(operation, x, size, 1, rank) if counts is None else _allocate_flat(operation, x, sum(counts))
 
 
 def own_chunk(operation: str, x: Any, counts: list[int] | None, rank: int, size: int) -> Any:
-    """Allocates an output for this rank's chunk of x: one of `size` equal ones, or `counts[rank]` elements."""
+    """Allocates an output for this rank's chunk of x: 1/`size` of x, or else `counts[rank]` elements."""
     if counts is None:
         return _allocate_like(operation, x, 1, size, rank)
     if rank >= len(counts):
@@ -83,7 +83,7 @@ def _allocate_like(operation: str, x: Any, numerator: int, denominator: int, ran
 
 
 def _as_numpy(x: Any) -> np.ndarray | None:
-    """Returns a NumPy view of x, or None if x is no array, which the core then reports."""
+    """Returns a NumPy view of x, or None if x is not an array. The C++ core then raises the error for that."""
     if isinstance(x, np.ndarray):
         return x
     try:

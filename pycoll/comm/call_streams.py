@@ -18,11 +18,14 @@ _thread_streams = threading.local()  # Holds each thread's torch streams, by dev
 
 
 class CallStreams:
-    """Orders a worker thread's CUDA work on some arrays with the caller's streams. The caller creates it."""
+    """Synchronizes a worker thread's CUDA work on `arrays` with the streams of the thread that called the collective.
+
+    It must be created on the calling thread.
+    """
 
     def __init__(self, arrays: list[Any]) -> None:
         self._arrays = arrays
-        self._mark = StreamMark(arrays)
+        self._stream_mark = StreamMark(arrays)
         self._torch_device: Any = None
         self._cupy_stream: Any = None
         for x in arrays:
@@ -48,23 +51,24 @@ class CallStreams:
             torch.cuda.set_stream(vars(_thread_streams)[str(device)])
         for each in self._cupy_stream or ():
             each.use()
-        self._mark.hold_up()
+        self._stream_mark.hold_up()
         try:
             yield
         finally:
-            self._mark = StreamMark(self._arrays)
+            self._stream_mark = StreamMark(self._arrays)
 
     def hold_up(self, result: Any = None) -> None:
         """Makes the calling thread's current streams wait for the worker thread's work, so they may use `result`."""
-        self._mark.hold_up()
+        self._stream_mark.hold_up()
         if (torch := torch_of(result)) and result.is_cuda:
             result.record_stream(torch.cuda.current_stream(result.device))
 
 
 def streams_of(arrays: Sequence[Any]) -> CallStreams | None:
-    """Returns the CallStreams of the arrays on CUDA devices.
+    """Returns a CallStreams for those of the arrays that are on CUDA devices.
 
-    Returns None if there are none, or if one is invalid, which the operation then reports on all ranks.
+    Returns None if no array is on a device, or if one is invalid. The collective then reports the invalid array on all
+    ranks.
     """
     on_device = [x for x in arrays if _is_on_device(x)]
     with suppress(TypeError, ValueError):

@@ -19,7 +19,7 @@ class Channel(Protocol):
 
     @property
     def _node_of(self) -> Sequence[Hashable]:
-        """Identifies each rank's machine."""
+        """For each rank, a value that identifies its machine."""
 
     def allreduce(self, x: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Reduces `x` over all ranks, as Communicator.allreduce() does."""

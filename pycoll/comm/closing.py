@@ -1,4 +1,4 @@
-"""Closing in the background, for communicators whose owner must not wait for messages that may never come."""
+"""Closes communicators on a background thread, so that the caller does not wait for messages that may never come."""
 
 import os
 import threading

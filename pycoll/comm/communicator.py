@@ -51,7 +51,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     """
 
     _share = share  # The core calls it with what a collective has raised.
-    _group_pid = 0  # The id of the process that created it, if it belongs to a torch process group.
+    _group_creator_pid = 0  # The id of the process that created it, if it belongs to a torch process group.
     _follows_gloo = False
 
     def __init__(self, group: Group, mpi_handle: int = 0) -> None:
@@ -73,11 +73,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         )
         self._settings, self._lineage = settings, Lineage(self)
         self._mpi_handle, self._owns_mpi_handle = mpi_handle, False
-        self._offload, self._mpi_hash = group.offload, int(group.id, 16) ^ 1  # The offload has the id's own tag.
+        self._offload, self._mpi_tag_hash = group.offload, int(group.id, 16) ^ 1  # The offload has the id's own tag.
         self._heap = SymmetricHeap(self)
-        self._derived: weakref.WeakSet[Communicator] = weakref.WeakSet()  # its descendants by split or dup
-        # The `_derived` sets of this communicator and of all its ancestors.
-        self._derived_sets: tuple[weakref.WeakSet[Communicator], ...] = (self._derived,)
+        self._descendants: weakref.WeakSet[Communicator] = weakref.WeakSet()  # its descendants by split or dup
+        # The `_descendants` sets of this communicator and of all its ancestors.
+        self._descendant_sets: tuple[weakref.WeakSet[Communicator], ...] = (self._descendants,)
         if settings.expects_losses:
             self._set_patience(*patience_of(settings, self.transport))
         register(self)
@@ -122,7 +122,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         settings = Settings.from_environment(timeout, transport)
         mpi = launcher.load_mpi()
         launcher.initialize(mpi)
-        handle = _handle_of(comm)
+        handle = _mpi_handle_of(comm)
         launcher.refuse_if_mpi4py_is_alone()
         rendezvous = MpiRendezvous(mpi, handle, settings.timeout)
         return Communicator(make_group(rendezvous, settings, launcher.link_of(mpi, handle, settings)), handle)
@@ -144,7 +144,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
             ranks = [peer.mpi_rank for peer in self._roster.peers]
             if not self._link.has_threads:
                 self.barrier()  # It has the deadline that MPI's call then lacks.
-            tag = self._link.group_tag(self._mpi_hash)
+            tag = self._link.group_tag(self._mpi_tag_hash)
             self._mpi_handle = mpi.create_group(self._link.handle, ranks, tag, self.timeout)
             self._owns_mpi_handle = True
         return MPI.Comm.fromhandle(self._mpi_handle)
@@ -186,13 +186,16 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         group = connect(rendezvous, settings, self._roster.only(ranks), self._roster.shares_memory())
         part = Communicator(with_site_probe(group))
         part._lineage.is_part = self._lineage.is_part or len(ranks) < self.size
-        part._derived_sets = (*self._derived_sets, part._derived)
-        for derived in self._derived_sets:
+        part._descendant_sets = (*self._descendant_sets, part._descendants)
+        for derived in self._descendant_sets:
             derived.add(part)
         return part
 
     def _expect_losses(self) -> None:
-        """Sets Settings.expects_losses: survivors of a failure continue, here and in communicators derived later."""
+        """Marks this communicator, and those later derived from it, as continuing after a rank fails.
+
+        It sets Settings.expects_losses, and the corresponding timeouts for declaring a peer lost.
+        """
         if self._settings.mpi_zero_copy and self.transport == "mpi":
             raise InvalidArgument(
                 f"on_failure: rank {self.rank} has PYCOLL_MPI_ZERO_COPY=1, wanted 0 in a job that continues after a "
@@ -206,11 +209,12 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     def empty(self, shape: int | Sequence[int], dtype: Any = np.float32, *, device: Any = None) -> Any:
         """Allocates an array in symmetric memory, which the node's other ranks access without a copy. Collective.
 
-        shape: the same number of bytes on every rank. dtype: a NumPy dtype gives a NumPy array, a torch dtype a torch
-        tensor. The array is zeroed and has an ordinary lifetime; the memory is freed when all ranks have dropped their
-        arrays.
+        The array is zeroed and has an ordinary lifetime; the memory is freed when all ranks have dropped their arrays.
+
+        shape: must give the same number of bytes on every rank.
+        dtype: a NumPy dtype gives a NumPy array, a torch dtype a torch tensor.
         device: "cuda", "cuda:1" or a torch.device; default: the host. Each rank names its own device; the array is then
-        a torch tensor, a CuPy array, or, without CuPy, an object with a __cuda_array_interface__.
+            a torch tensor, a CuPy array, or, without CuPy, an object with a __cuda_array_interface__.
         """
         with agreement(self, "empty") as facts:
             dims = (shape,) if isinstance(shape, int) else tuple(int(n) for n in shape)
@@ -271,7 +275,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         self._forget_job()
 
     def __del__(self) -> None:
-        if self._group_pid and not self.closed:  # The core closes all others, and waits for their messages.
+        if self._group_creator_pid and not self.closed:  # The core closes all others, and waits for their messages.
             release(self)
 
     def __enter__(self) -> Communicator:
@@ -282,7 +286,7 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
     ) -> None:
         if error is not None:
             # This rank will make no further call in any of these, so its peers must not wait for their timeout.
-            for comm in (self, *self._derived):
+            for comm in (self, *self._descendants):
                 announce(comm, error)
         self.close()
 
@@ -290,8 +294,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         return f"<pycoll.Communicator rank {self.rank} of {self.size} over {self.transport}>"
 
 
-def _handle_of(comm: Any) -> int:
-    """Returns the MPI handle of an mpi4py or petsc4py communicator. Refuses those on which MPI would abort or hang."""
+def _mpi_handle_of(comm: Any) -> int:
+    """Returns the MPI handle of an mpi4py or petsc4py communicator.
+
+    Raises InvalidArgument for a null, freed or inter-communicator, on which MPI would abort or hang.
+    """
     if hasattr(comm, "tompi4py"):
         comm = comm.tompi4py()
     mpi4py: Any = sys.modules.get("mpi4py.MPI")

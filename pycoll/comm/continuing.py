@@ -24,14 +24,14 @@ from .lifetime import refuse_fork
 
 
 class ContinuingWork:
-    """A pending operation of a ContinuingCommunicator. `members` lists the members that contributed to its result."""
+    """The Work of an asynchronous ContinuingCommunicator operation. `members` says which ranks contributed to it."""
 
     def __init__(self, future: Future[tuple[Any, list[int]]], name: str, streams: CallStreams | None = None) -> None:
-        self._future, self._name, self._since, self._streams = future, name, time.monotonic(), streams
+        self._future, self._name, self._start_time, self._streams = future, name, time.monotonic(), streams
 
     def __repr__(self) -> str:
         state = "under way" if not self._future.done() else "failed" if self.exception() else "done"
-        return f"<pycoll.Work {self._name}: {state}, started {time.monotonic() - self._since:.3f} s ago>"
+        return f"<pycoll.Work {self._name}: {state}, started {time.monotonic() - self._start_time:.3f} s ago>"
 
     def done(self) -> bool:
         """Returns True once the operation has succeeded or failed."""
@@ -51,7 +51,7 @@ class ContinuingWork:
         self._future.result()
 
     def synchronize(self, timeout: float | None = None) -> None:
-        """Same as wait(), since an operation of a ContinuingCommunicator is done only when its GPU work is."""
+        """Same as wait(): a ContinuingCommunicator's operation is done only once its GPU work has finished."""
         self.wait(timeout)
 
     def exception(self) -> BaseException | None:
@@ -74,8 +74,9 @@ class ContinuingWork:
 
 
 class ContinuingCommunicator:
-    """Wraps a communicator and replaces it with its successor when ranks are lost. Created by
-    ``pycoll.init(on_failure="continue")``, or from any communicator, by all its ranks.
+    """Wraps a communicator, and replaces it with a communicator of the survivors when ranks are lost.
+
+    ``pycoll.init(on_failure="continue")`` returns one. Any communicator can also be wrapped, if all its ranks do so.
 
     ::
 
@@ -88,20 +89,21 @@ class ContinuingCommunicator:
     survivors, leave their arrays unchanged, and may be called again at once; `rank`, `size` and `members` describe the
     new group. The same applies to a broadcast or reduce whose root is lost.
 
-    An operation on CUDA arrays is done only when the device is, so the host waits for that.
+    An operation on CUDA arrays counts as done only once its GPU work has finished, so the host waits for the device.
 
     Everything else is delegated to the current communicator: a failed send or recv must be repeated by its two ranks,
     and groups split from it are ordinary communicators.
 
-    comm: must not be used directly afterwards. on_members: called after each membership change with the survivors'
-    member numbers, on the thread that detects the change.
+    comm: must not be used directly afterwards.
+    on_members: called after each membership change with the survivors' member numbers, on the thread that detects the
+        change.
     """
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:
         self._recovery = Recovery(comm, on_members)
-        self._kept = ArrayBackups()
+        self._backups = ArrayBackups()
         self._thread: ThreadPoolExecutor | None = None
-        self._last: Future[Any] | None = None  # The operation that was last submitted to the thread.
+        self._last_future: Future[Any] | None = None  # The operation that was last submitted to the thread.
 
     @property
     def current(self) -> Communicator:
@@ -139,10 +141,10 @@ class ContinuingCommunicator:
         return self
 
     def _drain(self) -> None:
-        """Waits for the pending operations, which must precede the caller's next one."""
-        if self._last:
-            refuse_fork("wait", self._last)
-            self._last.exception()
+        """Waits for the pending asynchronous operations, which must finish before the next operation starts."""
+        if self._last_future:
+            refuse_fork("wait", self._last_future)
+            self._last_future.exception()
 
     def close(self) -> None:
         """Waits for pending operations, then leaves the group."""
@@ -167,26 +169,31 @@ class ContinuingCommunicator:
         root_member = self._root_member(name, call)
         if wait:
             self._drain()
-            return self._finish(name, call, root_member, _blocking)[0]
+            return self._run_with_recovery(name, call, root_member, _call_blocking)[0]
         refuse_fork(name)
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="pycoll-continue")
-        streams = streams_of(_arrays(call.arguments))
+        streams = streams_of(_array_arguments(call.arguments))
 
         def finish() -> tuple[Any, list[int]]:
             with streams.entered() if streams else nullcontext():
-                return self._finish(name, call, root_member, _asynchronous if streams else _blocking)
+                return self._run_with_recovery(
+                    name, call, root_member, _call_async_and_wait if streams else _call_blocking
+                )
 
-        self._last = self._thread.submit(finish)
-        return ContinuingWork(self._last, name, streams)
+        self._last_future = self._thread.submit(finish)
+        return ContinuingWork(self._last_future, name, streams)
 
     def _root_member(self, name: str, call: inspect.BoundArguments) -> int | None:
-        """Returns the root's member number, which never changes; None if there is no root, or no such rank."""
+        """Returns the member number of the call's root. Unlike a rank, that number stays the same when ranks are lost.
+
+        Returns None if the operation has no root, or the root is not a valid rank.
+        """
         parameter = _SIGNATURES[name].parameters.get("root")
         root, comm = call.arguments.get("root", parameter.default) if parameter else None, self._recovery.comm
         return comm.world_rank(root) if isinstance(root, int) and 0 <= root < comm.size else None
 
-    def _finish(
+    def _run_with_recovery(
         self, name: str, call: inspect.BoundArguments, root_member: int | None, invoke: Callable[..., Any]
     ) -> tuple[Any, list[int]]:
         """Runs an operation to its end, recovering from lost ranks. Returns its result and the contributing members."""
@@ -205,18 +212,18 @@ class ContinuingCommunicator:
             return invoke(getattr(comm, name), call), members
 
         def undo(loss: Error) -> None:
-            self._kept.restore()
+            self._backups.restore()
             if isinstance(feedback, Feedback):
                 feedback.factors = {key: copy(value) for key, value in factors.items()}
             if name not in REPEATED or (root_member is not None and root_member not in self._recovery.comm.members):
                 raise _interrupted_error(name, loss, self._recovery.comm.size) from loss
 
         with suppress(TypeError, ValueError):  # The operation reports an invalid array on all ranks.
-            self._kept.keep(_arrays_to_back_up(name, call.arguments), self.timeout)
+            self._backups.keep(_arrays_to_back_up(name, call.arguments), self.timeout)
         try:
             return self._recovery.run(work, undo)
         finally:
-            self._kept.release()
+            self._backups.release()
 
 
 def recovery_of(comm: ContinuingCommunicator) -> Recovery:
@@ -225,11 +232,11 @@ def recovery_of(comm: ContinuingCommunicator) -> Recovery:
     return comm._recovery
 
 
-def _blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+def _call_blocking(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
     return operation(*call.args[1:], **call.kwargs)
 
 
-def _asynchronous(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+def _call_async_and_wait(operation: Callable[..., Any], call: inspect.BoundArguments) -> Any:
     """Starts the operation with wait=False, and then waits for it.
 
     A blocking call would stall the stream, which may be the one on which the caller has enqueued later work.
@@ -240,8 +247,8 @@ def _asynchronous(operation: Callable[..., Any], call: inspect.BoundArguments) -
     return work.result()
 
 
-def _arrays(arguments: dict[str, Any]) -> list[Any]:
-    """Returns all arrays among an operation's arguments, including the residual."""
+def _array_arguments(arguments: dict[str, Any]) -> list[Any]:
+    """Returns all arrays among an operation's arguments, including the error-feedback residual."""
     passed = [arguments.get("x"), arguments.get("out"), getattr(arguments.get("feedback"), "residual", None)]
     return [x for each in passed for x in (each if isinstance(each, (list, tuple)) else [each]) if x is not None]
 
@@ -256,7 +263,7 @@ def _arrays_to_back_up(name: str, arguments: dict[str, Any]) -> list[Any]:
     x, out, feedback = (arguments.get(what) for what in ("x", "out", "feedback"))
     arrays = [] if feedback is None or feedback.residual is None else [feedback.residual]
     if name == "broadcast":  # A kernel that stops waiting for the root copies the root's stale data.
-        return [each for each in _arrays(arguments) if is_on_device(each)]
+        return [each for each in _array_arguments(arguments) if is_on_device(each)]
     if name == "allgather" and arguments.get("codec") is not None and out is not None and overlap(x, out):
         return [x, *arrays]  # A rank's own chunk is decoded too.
     if x is None or name not in ("allreduce", "reduce", "reduce_scatter"):

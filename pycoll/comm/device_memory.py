@@ -13,13 +13,14 @@ from ..errors import InvalidArgument
 class DeviceMemory:
     """A buffer on a CUDA device, which every array made from it keeps alive.
 
-    memory: a _core.PeerMemory. mark: an object that is kept alive with the buffer, and whose destructor tells the other
-    ranks that this rank has dropped its arrays.
+    memory: a _core.PeerMemory.
+    mark: an object that is kept alive with the buffer, and whose destructor tells the other ranks that this rank has
+        dropped its arrays.
     """
 
     def __init__(self, memory: Any, nbytes: int, mark: Any) -> None:
-        self._memory, self._mark = memory, mark
-        self.__cuda_array_interface__ = _interface(memory.address, (nbytes,), np.dtype(np.uint8))
+        self._memory, self._drop_notifier = memory, mark
+        self.__cuda_array_interface__ = _cuda_array_interface(memory.address, (nbytes,), np.dtype(np.uint8))
 
 
 class PlainArray:
@@ -28,10 +29,10 @@ class PlainArray:
     def __init__(self, memory: DeviceMemory, shape: tuple[int, ...], dtype: np.dtype) -> None:
         self.shape, self.dtype, self._memory = shape, dtype, memory
         address = memory.__cuda_array_interface__["data"][0]
-        self.__cuda_array_interface__ = _interface(address, shape, dtype)
+        self.__cuda_array_interface__ = _cuda_array_interface(address, shape, dtype)
 
 
-def _interface(address: int, shape: tuple[int, ...], dtype: np.dtype) -> dict[str, Any]:
+def _cuda_array_interface(address: int, shape: tuple[int, ...], dtype: np.dtype) -> dict[str, Any]:
     data = (address if math.prod(shape) else 0, False)
     return {"shape": shape, "typestr": dtype.str, "data": data, "strides": None, "stream": None, "version": 3}
 

@@ -1,4 +1,4 @@
-"""Waiting for a communicator's earlier collectives, for code that uses a tensor outside the core."""
+"""Waits for the pending collectives that use a tensor, before Python code reads or writes that tensor directly."""
 
 import sys
 from typing import Any

@@ -10,9 +10,10 @@ from .channel import Channel
 
 @cache
 def codecs() -> SimpleNamespace:
-    """Imports, once, the names that calls with a codec need.
+    """Imports the codec package on first use, and returns the names from it that compressed collectives need.
 
-    torch's backend makes no such call, and an import statement in each call would slow it down.
+    The import is deferred because the torch.distributed backend never passes a codec. It is cached because an import
+    statement would slow down every call.
     """
     from ..codec import base, feedback
     from ..codec.parse import named
@@ -21,7 +22,10 @@ def codecs() -> SimpleNamespace:
 
 
 def checked_codec(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> Any:
-    """Returns the codec that the argument `codec` names. Raises InvalidArgument unless the other arguments suit it."""
+    """Returns the Codec for a collective's `codec` argument, which may be a Codec, a codec's name or None.
+
+    Raises InvalidArgument if `feedback`, `step` or `intra_node` is given without a codec, or `feedback` is no Feedback.
+    """
     codec = None if codec is None else codecs().named(codec)
     if codec is None and (feedback is not None or step is not None or intra_node):
         raise InvalidArgument(f"{operation}: feedback, step and intra_node require a codec")
@@ -41,7 +45,10 @@ def encoders_of(comm: Channel, *, intra_node: bool = False) -> int:
 
 
 def chunk_encoding(operation: str, codec: Any, feedback: Any, step: int | None, intra_node: bool) -> dict[str, Any]:
-    """Returns the core's options for a collective that encodes each chunk separately."""
+    """Validates the compression arguments of allgather or reduce_scatter, which encode each rank's chunk separately.
+
+    Returns them as keyword arguments for the C++ core, or {} if there is no codec.
+    """
     codec = checked_codec(operation, codec, feedback, step, intra_node)
     if codec is None:
         return {}

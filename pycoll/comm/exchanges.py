@@ -96,9 +96,12 @@ class Exchanges(_core.Communicator):
     ) -> Array | Work:
         """Puts every rank's `x` into `out`, in rank order.
 
-        counts: the element count of each rank, if they differ. out: by default a new array.
+        out: by default a new array.
+        counts: the element count of each rank, if they differ.
         codec: any but PowerSGD and SharedScale, for f32, f16 or bf16. Every rank gets the same bits, since a rank
-        decodes its own chunk too. feedback: with as many elements as x. step, intra_node: as in allreduce.
+            decodes its own chunk too.
+        feedback: error feedback with as many elements as x.
+        step, intra_node: as in allreduce.
         """
         encoding = chunk_encoding("allgather", codec, feedback, step, intra_node)
         sizes = whole_counts("allgather: counts", counts)
@@ -188,8 +191,9 @@ class Exchanges(_core.Communicator):
     ) -> Array | Work:
         """Sends chunk r of root's `x` to rank r, in `out`.
 
-        x is read only on root; out is required on the other ranks. counts: elements of each chunk; default: equal
-        chunks.
+        x: read only on the root.
+        out: required on all ranks but the root.
+        counts: elements of each chunk; default: equal chunks.
         """
         sizes = whole_counts("scatter: counts", counts)
         if self.rank != root:

@@ -13,7 +13,7 @@ from .encoding import encoders_of
 
 
 class EndedWork:
-    """The Work of an operation that has ended before its call returned."""
+    """The Work that a call with wait=False returns if the operation has already succeeded or failed."""
 
     def __init__(self, codec: object, result: Any, error: Error | None) -> None:
         self._codec, self._result, self._error = codec, result, error

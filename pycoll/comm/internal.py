@@ -17,7 +17,8 @@ abort, call = Communicator._abort, Communicator._call
 def start_factored_mean(comm: Channel, matrices: list[Any], *, codec: Any, feedback: Any, **kwargs: Any) -> Any:
     """Starts an in-place average of the matrices with a low-rank codec, and returns a Work without waiting.
 
-    The result's wait() starts another allreduce, so all ranks must call it at the same place among their collectives.
+    The Work's wait() starts another allreduce, so all ranks must call wait() at the same point in their sequence of
+    collectives.
     """
     if not isinstance(comm, Communicator):  # A ContinuingCommunicator has a thread for it, and a GPU a stream.
         return comm.allreduce(matrices, op="avg", wait=False, codec=codec, feedback=feedback, **kwargs)
@@ -45,7 +46,7 @@ def move_as_bytes(comm: Communicator) -> None:
 
 
 def disable_default_compression(comm: Communicator) -> None:
-    """Turns lossless compression off here and in communicators made from this one, unless the user asked for it."""
+    """Turns off lossless compression in `comm` and communicators later derived from it, unless the user set it."""
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     if isinstance(comm, Communicator) and comm._settings.lossless is None:
         comm._settings = replace(comm._settings, lossless="off")
@@ -54,17 +55,17 @@ def disable_default_compression(comm: Communicator) -> None:
 
 
 def use_in_background(comm: Communicator) -> None:
-    """Marks the communicator as a background thread's, so that metrics do not count its waits as the program's."""
+    """Marks the communicator as used by a background thread, so metrics do not count its waits as blocked time."""
     comm._traced.hide_waits()
 
 
 def site_of(comm: Communicator) -> list[int]:
-    """Returns each rank's site index. A site is a set of hosts that share a slow link to the others."""
+    """Returns each rank's site index. A site is a set of hosts with fast links to each other, and slow ones outside."""
     return comm._roster.site_of()
 
 
 def site_speedup(comm: Communicator) -> float:
-    """Returns how many times as fast links inside sites are as those between them; infinite if that is unknown."""
+    """Returns the ratio of the bandwidth inside sites to the bandwidth between sites; infinite if it is unknown."""
     return comm._roster.site_speedup()
 
 
@@ -119,8 +120,9 @@ def is_silent(comm: Communicator, rank: int) -> bool:
 def shorten_patience(comm: Communicator, contact_seconds: float) -> None:
     """Makes this rank declare an unresponsive peer lost after the short timeout of a fault-tolerant job.
 
-    No quorum is required. contact_seconds: how long this rank has been in contact with a rank that could replace the
-    peer. Until that reaches the short timeout, the long timeout of an ordinary job applies.
+    No quorum is required.
+    contact_seconds: how long this rank has been in contact with a rank that could replace the peer. While this is less
+        than the short timeout, the long timeout of an ordinary job applies.
     """
     patience = patience_of(comm._settings, comm.transport)
     if contact_seconds < patience.silent:

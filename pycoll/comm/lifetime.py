@@ -1,4 +1,4 @@
-"""The communicators that a process has, and how they are closed when it ends."""
+"""Tracks this process's open communicators, and closes them when the process exits."""
 
 from __future__ import annotations
 
@@ -34,18 +34,19 @@ _BRIEF_WAIT_SECONDS = 0.01  # for operations that have been waited for already
 live: weakref.WeakSet[Any] = weakref.WeakSet()
 #: The communicators of torch process groups that were destroyed, but are still referenced.
 destroyed: weakref.WeakSet[Any] = weakref.WeakSet()
-_pid = 0  # The process that made the last communicator.
+_communicator_creator_pid = 0  # The process that made the last communicator.
 _pid_with_groups = 0  # The process that made the last torch process group.
 
 
 def register(comm: Any) -> None:
     """Registers a communicator to be closed at exit.
 
-    A forked child of multiprocessing drops the exit handlers of its parent, so it gets a finalizer.
+    A forked child of multiprocessing does not run its parent's exit handlers, so there a multiprocessing finalizer
+    closes the communicators.
     """
-    global _pid
-    if _pid != os.getpid():
-        _pid = os.getpid()
+    global _communicator_creator_pid
+    if _communicator_creator_pid != os.getpid():
+        _communicator_creator_pid = os.getpid()
         live.clear()  # Those of the parent are not this process's to close.
         call_at_childs_end(_close_in_child, priority=1)
     live.add(comm)
@@ -59,12 +60,12 @@ def live_as_group(comm: Any) -> None:
     Exit handlers can still use it, and garbage-collecting it does not wait for pending point-to-point messages.
     """
     global _pid_with_groups
-    comm._group_pid = _pid_with_groups = os.getpid()
+    comm._group_creator_pid = _pid_with_groups = os.getpid()
 
 
 def release(comm: Any) -> None:
-    """Closes a process group's communicator whose last reference is gone, unless this process is a fork."""
-    if comm._group_pid == os.getpid():
+    """Closes the communicator of a garbage-collected torch process group, but only in the process that created it."""
+    if comm._group_creator_pid == os.getpid():
         close_soon(comm)
 
 
@@ -76,7 +77,7 @@ def _abort_all(why: str) -> None:
 
 def forked() -> bool:
     """Returns whether this process was forked from a rank. Such a child cannot use the rank's communicators."""
-    return _pid not in (0, os.getpid())
+    return _communicator_creator_pid not in (0, os.getpid())
 
 
 def refuse_fork(name: str, future: Future[Any] | None = None) -> None:
@@ -89,7 +90,10 @@ def refuse_fork(name: str, future: Future[Any] | None = None) -> None:
 
 
 def announce_to_all(error: BaseException) -> None:
-    """Tells the peers of the error that ends this process, before an exit handler waits for something."""
+    """Aborts all communicators with the error that ends this process.
+
+    Peers thus learn of the error before any exit handler blocks.
+    """
     for comm in list(live):
         with suppress(Error):  # It has been closed.
             announce(comm, error)
@@ -113,7 +117,9 @@ def _exit_from_child() -> None:
 
 
 def close_all(error: BaseException | None) -> tuple[bool, bool]:
-    """Closes all communicators at exit. Returns whether all went well, and whether a communicator had failed.
+    """Closes all communicators at exit, and returns (healthy, failed).
+
+    healthy is True if `error` is None and closing raised no error. failed is True if any communicator had failed.
 
     If the program ends with the exception `error`, the peers are told at once. Otherwise this waits for pending
     operations, but only while data is being transferred: two ranks may each have a receive that the other will never
@@ -141,9 +147,9 @@ def close_all(error: BaseException | None) -> tuple[bool, bool]:
 
 
 def _has_only_gloo_messages(comm: Any) -> bool:
-    """Returns whether the communicator follows Gloo's rules, and has only point-to-point messages pending.
+    """Returns whether the communicator mimics a Gloo process group, and has only point-to-point messages pending.
 
-    Closing abandons those if no peer takes part, whereas waiting until it is idle would delay the exit.
+    close_soon() abandons such messages if no peer matches them, whereas waiting for them would delay the exit.
     """
     return comm._follows_gloo and not (comm.failed or comm._await_idle(_BRIEF_WAIT_SECONDS) or has_collectives(comm))
 
@@ -165,8 +171,8 @@ def _await_idle(comm: Any) -> bool:
 def _close_in_child() -> None:
     error = childs_error()
     is_spawned = sys.modules["multiprocessing"].get_start_method(True) == "spawn"
-    if _pid_with_groups == os.getpid() and is_spawned and not _joins_children():
-        _Exit.childs_error = error  # Such a child goes on to run its exit handlers.
+    if _pid_with_groups == os.getpid() and is_spawned and not _will_join_children():
+        _ExitHandler.childs_error = error  # Such a child goes on to run its exit handlers.
         if active_observer := observer():
             active_observer.ends_at_exit = True
     else:
@@ -175,13 +181,16 @@ def _close_in_child() -> None:
             launcher.finalize_in_fork(healthy, failed)
 
 
-def _joins_children() -> bool:
-    """Returns whether multiprocessing will join children at exit. They may be ranks that wait for this one."""
+def _will_join_children() -> bool:
+    """Returns whether multiprocessing will wait for child processes at exit.
+
+    Those children may be ranks that are waiting for this rank.
+    """
     return not all(child.daemon for child in sys.modules["multiprocessing"].active_children())
 
 
 def _leave_before_children() -> None:
-    if _joins_children():
+    if _will_join_children():
         _leave()
 
 
@@ -190,7 +199,7 @@ def _leave() -> None:
     if forked():
         return
     if (error := uncaught_exception()) is None:
-        error = _Exit.childs_error or childs_error()
+        error = _ExitHandler.childs_error or childs_error()
     active_observer = observer()
     try:
         if error is not None:
@@ -205,7 +214,7 @@ def _leave() -> None:
             active_observer.finish_records()
 
 
-class _Exit:
+class _ExitHandler:
     """The atexit handler that closes this rank's communicators.
 
     If the process has torch process groups, other exit handlers may still use them, so closing is deferred to __del__.
@@ -227,4 +236,4 @@ class _Exit:
             _leave()
 
 
-atexit.register(_Exit())
+atexit.register(_ExitHandler())

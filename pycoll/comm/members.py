@@ -20,20 +20,27 @@ class ChangingMembers(_core.Communicator):
 
     @property
     def members(self) -> list[int]:
-        """Each rank's member number in the job, as used in messages. Newcomers get numbers never used before."""
+        """Each rank's member number: the id that it keeps across membership changes.
+
+        Log and error messages name ranks by these numbers. Ranks that join get numbers never used before.
+        """
         return list(self._traced.members)
 
     @property
     def dropped_messages(self) -> int:
-        """The number of messages from older generations that this rank dropped during agreement among survivors, since
-        the last grow() that admitted a process."""
+        """The number of messages from older generations that this rank dropped while survivors agreed on a group.
+
+        The count restarts at each grow() that admits a process.
+        """
         return self._lineage.survivors.dropped if self._lineage.survivors else 0
 
     @property
     def join_address(self) -> str:
-        """The ``host:port`` where this rank accepts join requests. In a process with PYCOLL_JOIN set to this address,
-        pycoll.init() waits for the members' next grow(). If pycoll drew the job's key, the address may begin with
-        ``key@``: treat it as a password."""
+        """The ``host:port`` where this rank accepts join requests.
+
+        In a process with PYCOLL_JOIN set to this address, pycoll.init() waits for the members' next grow(). If pycoll
+        generated the job's key itself, the address may begin with ``key@``: treat it as a password.
+        """
         return self._lineage.open_join_server().address
 
     def shrink(self, timeout: float | None = None) -> Self:

@@ -1,7 +1,7 @@
-"""Workers that a rank starts by multiprocessing's spawn or forkserver.
+"""Handles worker processes, such as a DataLoader's, that a rank starts by multiprocessing's spawn or forkserver.
 
-They inherit the launcher's variables and import the script again, so a call of init() at its top would make them wait
-for the other ranks. Like a fork of a rank, such a worker knows the rank's place in the job, but cannot communicate.
+Workers inherit the launcher's variables and import the script again, so an init() at the script's top level would wait
+for the other ranks. Instead, a worker gets a stand-in that knows its parent's rank, but cannot communicate.
 """
 
 import os
@@ -13,8 +13,8 @@ from ..errors import Error
 from ..runtime.environment import ancestors, launcher
 from ..runtime.environment.job import BY_RANK, find_job
 
-_LOCAL_RANKS = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
-_LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
+_LOCAL_RANK_VARIABLES = ("LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "SLURM_LOCALID")
+_LOCAL_SIZE_VARIABLES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS")
 
 
 class WorkerView:
@@ -59,19 +59,27 @@ def worker_view() -> Any | None:
         else:
             rank, size = (job.rank, job.size) if job else (None, None)
         if rank is not None and size is not None and size > 1:
-            _view = WorkerView(rank, size, _first_number(_LOCAL_RANKS), _first_number(_LOCAL_SIZES))
+            _view = WorkerView(
+                rank,
+                size,
+                _first_integer_variable(_LOCAL_RANK_VARIABLES),
+                _first_integer_variable(_LOCAL_SIZE_VARIABLES),
+            )
     return _view
 
 
 def reduce_for_worker(comm: Any) -> tuple[Any, ...]:
-    """Pickles a communicator as a WorkerView. That is allowed only in a new worker's arguments, as in a Dataset."""
+    """Implements Communicator.__reduce__(): the communicator is pickled as a WorkerView.
+
+    Raises TypeError unless multiprocessing is pickling a new worker's arguments, such as a Dataset with a communicator.
+    """
     context = sys.modules.get("multiprocessing.context")
     if context is None or context.get_spawning_popen() is None:
         raise TypeError(f"cannot pickle {type(comm).__name__!r} object")
     return WorkerView, (comm.rank, comm.size, comm.node_rank, comm.node_size)
 
 
-def _first_number(names: tuple[str, ...]) -> int | None:
+def _first_integer_variable(names: tuple[str, ...]) -> int | None:
     return next((int(os.environ[name]) for name in names if os.environ.get(name, "").isdecimal()), None)
 
 
@@ -81,7 +89,10 @@ def _is_loader_worker() -> bool:
 
 
 def _parent_has_same_rank() -> bool:
-    """Returns False if the parent has set RANK for this process, which is then meant to be a rank."""
+    """Returns whether this process has merely inherited its parent's rank.
+
+    False means that the parent gave it a different RANK variable, so it is meant to be a rank and not a worker.
+    """
     if "RANK" in os.environ and not launcher.mpi_launcher() and os.environ["RANK"] != os.environ.get("SLURM_PROCID"):
         with suppress(OSError):
             return ancestors.has_same(next(ancestors.ancestors()), "RANK")

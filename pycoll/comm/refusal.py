@@ -1,4 +1,4 @@
-"""Raises a collective's InvalidArgument on all ranks, since those with valid arguments would otherwise wait."""
+"""Propagates one rank's InvalidArgument to all ranks of a collective, which would otherwise wait for that rank."""
 
 import functools
 from collections.abc import Callable

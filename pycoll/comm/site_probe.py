@@ -1,4 +1,4 @@
-"""Finds the sites of a new group, and the speed of its link, by timing the links between its hosts."""
+"""Times the links between a new group's hosts, to find its sites (sets of well-connected hosts) and link speed."""
 
 import math
 import statistics
@@ -23,7 +23,7 @@ from ..runtime.probes.speed_probe import speed_of
 from ..runtime.probes.tournament import Pair
 from .point_to_point import ANY_SOURCE
 
-_EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
+_PROBE_EFFORT = Effort(seconds=0.06, limit=0.4, enough=FAST_ENOUGH)
 _PING_SECONDS = 0.25  # A pair counts as far once it has seemed so for this many seconds.
 _BUSY_WAIT_SECONDS = 1e-3  # A host is busy if its rank's mean wait for the processor is longer.
 _SEARCH_SECONDS, _MESSAGE_TIMEOUT = 10.0, 20.0  # These limit the whole search, and the wait for one message.
@@ -78,21 +78,22 @@ def _search(comm: Any, leaders: list[int]) -> tuple[Found, LinkSpeed]:
 class _Network:
     """Measures the links between hosts for find_sites().
 
-    Each host's first rank measures over `probe_comm`. The results travel over `comm`, which outlives a failure there.
+    Each host's first rank measures over `probe_comm`. The results are exchanged over `comm`, which still works if
+    `probe_comm` fails.
     """
 
     def __init__(self, comm: Any, probe_comm: Any, leaders: list[int]) -> None:
-        self._comm, self._probe_comm, self._leaders = comm, probe_comm, leaders
-        self._begin, self._elapsed = time.monotonic(), 0.0
+        self._comm, self._probe_comm, self._host_leader_ranks = comm, probe_comm, leaders
+        self._begin, self._elapsed_seconds = time.monotonic(), 0.0
         self._busy_hosts: set[int] = set()
         self.timed: list[Link] = []
-        self._trips: list[tuple[Pair, float]] = []
+        self._measured_round_trips: list[tuple[Pair, float]] = []
         # The kernels know the round trips of the control connections, and a busy process does not lengthen theirs.
         self._link: Any = comm._roster.tcp_link if comm.transport == "tcp" else None
         self._longest_trip = math.inf
         if self._link:
             gathered = comm.allgather(np.array([self._link.round_trip, self._link.rank])).reshape(-1, 2)
-            self._longest_trip, self._link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()
+            self._longest_trip, self._tcp_link_ranks = float(gathered[:, 0].max()), gathered[:, 1].astype(int).tolist()
 
     def round_trips(self, pairs: list[Pair]) -> list[float]:
         if self._longest_trip < FAR:
@@ -100,28 +101,28 @@ class _Network:
         trips = self._measure_round_trips(self._kernel_round_trips, pairs) if self._link else {}
         if unknown := [pair for pair in pairs if not trips.get(pair)]:
             trips |= self._measure_round_trips(partial(_round_trips, self._probe_comm), unknown)
-        self._trips += trips.items()
+        self._measured_round_trips += trips.items()
         return [trips[pair] for pair in pairs]
 
     def longest_trip(self, site_of: list[int]) -> float:
         """Returns the longest TCP round-trip time that the hosts' kernels report.
 
-        Over MPI there is none, so it returns the median ping time between sites, or between hosts if there is one site.
-        The median is used because a busy host delays single pings.
+        Over MPI the kernels report none, so it returns the median ping time between sites, or between hosts if there is
+        one site. The median is used because a busy host delays single pings.
         """
         if math.isfinite(self._longest_trip):
             return self._longest_trip
-        trips = [trip for (a, b), trip in self._trips if site_of[a] != site_of[b] or not any(site_of)]
+        trips = [trip for (a, b), trip in self._measured_round_trips if site_of[a] != site_of[b] or not any(site_of)]
         return statistics.median(trips or [0.0])
 
     def links(self, pairs: list[Pair]) -> list[Link]:
-        rows = self._measure_pairs(pairs, 3, partial(_latencies_and_rates, self._probe_comm))
+        rows = self._measure_pairs(pairs, 3, partial(_measure_latencies_and_rates, self._probe_comm))
         links = [Link(*pair, *row) for pair, row in zip(pairs, rows, strict=True)]
         self.timed += links
         return links
 
     def is_late(self) -> bool:
-        return self._elapsed > _SEARCH_SECONDS
+        return self._elapsed_seconds > _SEARCH_SECONDS
 
     def busy_hosts(self) -> set[int]:
         return self._busy_hosts
@@ -137,17 +138,17 @@ class _Network:
 
         The time is 0 for a pair without a direct control connection.
         """
-        if partners := [self._link_ranks[b] for a, b in pairs if a == self._comm.rank]:
+        if partners := [self._tcp_link_ranks[b] for a, b in pairs if a == self._comm.rank]:
             self._link.ping()  # On a slow link, the earlier samples have queued behind the handshakes.
             time.sleep(self._longest_trip)
         return [self._link.round_trip_to(partner) for partner in partners]
 
     def _measure_pairs(self, pairs: list[Pair], columns: int, measure: Callable[[list[Pair]], Any]) -> Any:
-        """Measures the pairs, and returns a row of results for each on all ranks. Collective.
+        """Measures pairs of hosts, and returns `columns` values for each pair, the same on all ranks. Collective.
 
-        measure: returns the rows of the pairs in which this rank is the lower one.
+        measure: given the pairs as ranks, returns the values of those pairs in which this rank is the lower one.
         """
-        ranks = [(self._leaders[a], self._leaders[b]) for a, b in pairs]
+        ranks = [(self._host_leader_ranks[a], self._host_leader_ranks[b]) for a, b in pairs]
         table, failure = np.zeros((len(pairs), columns)), ""
         before = _run_queue_waits()
         try:
@@ -158,9 +159,9 @@ class _Network:
         # Each poll of MPI may give the processor away for a whole time slice. Over TCP, a message wakes its receiver.
         seconds, waits = _run_queue_waits() - before
         is_busy = self._comm.transport == "mpi" and seconds > _BUSY_WAIT_SECONDS * waits
-        busy = [is_busy and leader == self._comm.rank for leader in self._leaders]
+        busy = [is_busy and leader == self._comm.rank for leader in self._host_leader_ranks]
         notes = [*busy, time.monotonic() - self._begin, bool(failure)]
-        *shared, self._elapsed, has_failed = self._comm.allreduce(np.append(table, notes), "max")
+        *shared, self._elapsed_seconds, has_failed = self._comm.allreduce(np.append(table, notes), "max")
         if has_failed:
             raise _ProbeFailed(failure or "a probe failed on another rank")
         self._busy_hosts.update(np.flatnonzero(shared[table.size :]).tolist())
@@ -176,7 +177,7 @@ def _run_queue_waits() -> np.ndarray:
 
 
 def _connect(comm: Any, pairs: list[Pair]) -> set[int]:
-    """Opens the connections with this rank's partners, all at once and both ways. Returns the partners."""
+    """Opens connections in both directions to all ranks paired with this rank, at once. Returns those ranks."""
     partners = {a + b - comm.rank for a, b in pairs if comm.rank in (a, b)}
     greetings = [comm.send(np.zeros(1), peer, wait=False) for peer in partners]
     for peer in partners:
@@ -186,9 +187,9 @@ def _connect(comm: Any, pairs: list[Pair]) -> set[int]:
     return partners
 
 
-def _latencies_and_rates(comm: Any, pairs: list[Pair]) -> list[tuple[float, ...]]:
+def _measure_latencies_and_rates(comm: Any, pairs: list[Pair]) -> list[tuple[float, ...]]:
     _connect(comm, pairs)
-    return [link[2:] for link in probe(comm, pairs, _EFFORT)]
+    return [link[2:] for link in probe(comm, pairs, _PROBE_EFFORT)]
 
 
 def _round_trips(comm: Any, pairs: list[Pair]) -> list[float]:

@@ -47,7 +47,10 @@ class Traced(_core.Communicator):
             self._observer.forget(lost)
 
     def _forget_job(self) -> None:
-        """Forgets this process's member number and peers, which it then takes from the next group that it joins."""
+        """Clears the job's size, lost ranks and peer monitors from this process's tracing state, before it rejoins.
+
+        The next group that it joins then supplies its member number and peers.
+        """
         self._journal.size, self._journal.lost = 0, frozenset()
         if self._observer:
             self._observer.forget([self.world_rank(rank) for rank in range(self.size)])
@@ -57,9 +60,11 @@ class Traced(_core.Communicator):
 
         Each has ``operation``, ``sequence``, ``dtype``, ``count``, ``bytes``, ``codec``, ``algorithm``, ``transport``,
         ``wire_bytes`` and ``outcome``; the timestamps ``enqueued``, ``started``, ``blocked`` and ``ended``, in seconds
-        of ``time.CLOCK_MONOTONIC_RAW``; seconds per phase in ``phases``; and the ranks ``late`` and ``awaited``. At
-        least 4000 are kept (PYCOLL_EVENTS). Any thread may call this, even after close(). PowerSGD's products are the
-        operations "encode" and "decode".
+        of ``time.CLOCK_MONOTONIC_RAW``; seconds per phase in ``phases``; ``late``, the rank that arrived last; and
+        ``awaited``, the rank whose data was waited for longest. PowerSGD's matrix products appear as the operations
+        "encode" and "decode".
+
+        At least 4000 events are kept (PYCOLL_EVENTS). Any thread may call this, even after close().
         """
         report = self._traced.report()
         done, pending = (as_dicts(each, report.codecs, report.transport) for each in (report.events, report.under_way))
@@ -81,14 +86,14 @@ class Traced(_core.Communicator):
     def timeline(self, path: str | os.PathLike[str] | None = None, *, profile: Any = None) -> dict[str, Any] | None:
         """Returns all ranks' recent events as a Chrome trace: a JSON object on rank 0, None elsewhere. Collective.
 
-        path: a file to which rank 0 also writes the trace, compressed if it ends with .gz. profile: a finished
-        torch.profiler.profile of this rank, to merge into the trace.
+        path: a file to which rank 0 also writes the trace, compressed if it ends with .gz.
+        profile: a finished torch.profiler.profile of this rank, to merge into the trace.
 
-        Raises InvalidArgument on all ranks if an argument is invalid on one, or the file cannot be written.
+        Raises InvalidArgument on all ranks if an argument is invalid on any rank, or the file cannot be written.
         """
         comm: Any = self
         with agreement(comm, "timeline"):
-            file, ranges = self._path("timeline", path), torch_hooks.ranges_of(profile)
+            file, ranges = self._checked_path("timeline", path), torch_hooks.ranges_of(profile)
             if profile is not None and ranges is None:
                 raise InvalidArgument(f"timeline: rank {self.rank} got {profile!r}, wanted a profile that has ended")
         if self._observer:
@@ -111,14 +116,15 @@ class Traced(_core.Communicator):
     def flight_record(self, directory: str | os.PathLike[str] | None = None) -> Path:
         """Writes this rank's recent events to ``directory/rank_N`` for ``pycoll explain``, and returns that path.
 
-        Not collective. directory: by default PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight. Raises
-        OSError.
+        directory: by default PYCOLL_FLIGHT_DIR, or the job's folder in ~/.cache/pycoll/flight.
+
+        Not collective. Raises OSError if the file cannot be written.
         """
         settings = self._settings.trace
-        folder = self._path("flight_record", directory) or settings.flight_dir
+        folder = self._checked_path("flight_record", directory) or settings.flight_dir
         return flight.write(self._journal.report(flight.EVENTS), folder, settings.flight_prefix)
 
-    def _path(self, operation: str, path: Any) -> Path | None:
+    def _checked_path(self, operation: str, path: Any) -> Path | None:
         if path is not None and not isinstance(path, (str, os.PathLike)):
             raise InvalidArgument(f"{operation}: rank {self.rank} got {path!r}, wanted a path")
         return None if path is None else Path(path).absolute()

@@ -37,15 +37,16 @@ from .communicator import Communicator
 from .continuing import ContinuingCommunicator
 
 _RETRY_SECONDS = 5.0  # between two attempts at an address that another job uses
-_LINGER = 0.5  # Seconds that rank 0 listens at least, so that a running job on other machines can redirect it.
+# Seconds that rank 0 listens at least, so that a running job on other machines can redirect it.
+_MIN_LISTEN_SECONDS = 0.5
 
 _world: Communicator | None = None
-_continuing: ContinuingCommunicator | None = None  # The wrapper of _world for on_failure="continue".
+_continuing_world: ContinuingCommunicator | None = None  # The wrapper of _world for on_failure="continue".
 _world_lock = threading.Lock()
 
 
-class _Origin:
-    """Links a world communicator to the default group of torch from which it has its ranks and its timeout."""
+class _WorldOrigin:
+    """Records which of torch's default process groups the world communicator took its ranks and its timeout from."""
 
     def __init__(self, world: Communicator, timeout: float | None) -> None:
         self.lineage = weakref.ref(world._lineage)
@@ -54,13 +55,13 @@ class _Origin:
         self.is_compared = False  # All ranks have found that the two have the same processes in the same order.
 
     def follow(self, group: Any, *, is_compared: bool) -> None:
-        self.group, self.is_compared = weakref.ref(_members_of(group)), is_compared
+        self.group, self.is_compared = weakref.ref(_membership_token(group)), is_compared
 
     def follows(self, group: Any) -> bool:
-        return group is not None and self.group is not None and self.group() is _members_of(group)
+        return group is not None and self.group is not None and self.group() is _membership_token(group)
 
 
-_origin: _Origin | None = None
+_origin: _WorldOrigin | None = None
 
 
 @overload
@@ -102,18 +103,22 @@ def init(
     Detects how the process was started: by an MPI launcher (mpirun, srun), by torchrun, `pycoll run`, Slurm, Kubernetes
     or torch.multiprocessing (docs/reference/launching.md), or alone (one rank). If launchers are nested, the innermost
     one counts. Processes that the program has started itself take their ranks from torch.distributed's default group.
-    If a pycoll group with other ranks replaces that, the next call is collective again, and returns a new communicator.
-    The former one stays open for those who hold it.
+    If the default group is later replaced by a pycoll process group with other ranks, the next call is collective
+    again, and returns a new communicator. The former communicator stays open for code that still holds it.
 
-    timeout: seconds that an operation may make no progress (PYCOLL_TIMEOUT, or else 300, or the default group's if that
-    is longer). transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started
-    the ranks, else TCP; PYCOLL_TRANSPORT). rank, size, address: for starting ranks yourself: this process's rank, the
-    number of ranks, and the "host:port" where rank 0 listens until all have connected. The first call fixes these
-    settings; a later call with different ones raises InvalidArgument.
+    timeout: seconds that an operation may make no progress (PYCOLL_TIMEOUT, or else 300, or the default group's timeout
+        if that is longer).
+    transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the ranks,
+        else TCP; PYCOLL_TRANSPORT).
+    rank, size, address: for starting ranks yourself: this process's rank, the number of ranks, and the "host:port"
+        where rank 0 listens until all have connected.
+
+    The first call fixes the settings above; a later call with different ones raises InvalidArgument. The next two apply
+    to this call only:
 
     on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
-    reductions. on_members: called after each membership change with the survivors' member numbers. Both apply to this
-    call only.
+        reductions.
+    on_members: called after each membership change with the survivors' member numbers.
 
     In a worker that a rank starts by multiprocessing's spawn or forkserver, a call at the top of the script returns an
     object with the rank's `rank` and `size`, which cannot communicate.
@@ -122,7 +127,7 @@ def init(
     lost rank that is started again with its old rank, size and address. With wait=False the call does not wait, and
     the process runs alone until its :class:`pycoll.Handover` joins the job.
     """
-    global _continuing
+    global _continuing_world
     check_name("init", "on_failure", on_failure, ("raise", "continue"))
     if _world is None and address is None and "multiprocessing" in sys.modules:
         from .rank_workers import worker_view  # Other programs start without it.
@@ -132,25 +137,25 @@ def init(
     world = _init(timeout, transport, rank, size, address, wait)
     if on_failure == "raise":
         return world
-    if _continuing is None or _continuing.current is not world:
+    if _continuing_world is None or _continuing_world.current is not world:
         launcher.warn_of_fatal_losses()
-        _continuing = ContinuingCommunicator(world, on_members)
-    return _continuing
+        _continuing_world = ContinuingCommunicator(world, on_members)
+    return _continuing_world
 
 
 @contextmanager
 def torchs_world() -> Iterator[Communicator]:
-    """Yields the world communicator for a collective that replaces one of torch's. Collective.
+    """Yields the world communicator, for running a collective in place of one on torch's default group. Collective.
 
     The world is rebuilt if it predates torch's default group and has other ranks. Inside the block, it has that group's
-    timeout, even a short one. A group of only some of the launcher's ranks is ignored.
+    timeout, even a short one. A default group of only some of the launcher's ranks is ignored.
     """
     world = init()
     with _world_lock:
         group, origin = launcher.default_group(), _origin_of(world)
         fits = origin and group is not None and (origin.group or world.size in (1, group.size()))
         if origin and fits and not (origin.follows(group) and origin.is_compared):
-            world = _renew(world, origin, group)
+            world = _renew_world(world, origin, group)
             origin = _origin_of(world)
     before = world.timeout
     if not (origin and origin.follows(group) and origin.timeout == before):
@@ -224,24 +229,30 @@ def _init(
 
 
 def warn_if_alone() -> None:
-    """Warns, for an optimizer of one rank, if init() made a world of one rank before torch's default group existed."""
+    """Warns if init() made a single-rank world before torch's default group, with more ranks, was created.
+
+    An optimizer calls this when it finds that it has only one rank.
+    """
     if _world is not None and _world.size == 1 and (origin := _origin_of(_world)) and not origin.group:
         conflicts.report_group(0, 1)
 
 
-def _origin_of(world: Communicator) -> _Origin | None:
+def _origin_of(world: Communicator) -> _WorldOrigin | None:
     return _origin if _origin and _origin.lineage() is world._lineage else None
 
 
 def _set_origin(world: Communicator, timeout: float | None, group: Any, *, is_compared: bool) -> None:
     global _origin
-    _origin = _Origin(world, timeout)
+    _origin = _WorldOrigin(world, timeout)
     if group is not None and group.size() == world.size:
         _origin.follow(group, is_compared=is_compared)
 
 
-def _members_of(group: Any) -> Any:
-    """Returns an object that lives as long as the group's ranks stay the same. reconfigure() replaces it."""
+def _membership_token(group: Any) -> Any:
+    """Returns an object whose identity stands for a process group's current ranks: its communicator, or else the group.
+
+    A pycoll process group gets a new communicator in reconfigure().
+    """
     return getattr(group, "communicator", group)
 
 
@@ -249,18 +260,21 @@ def _default_timeout(group: Any) -> float:
     return max(Settings.timeout, launcher.timeout_of(group) or 0)
 
 
-def _follow_default_group(world: Communicator, origin: _Origin, group: Any, timeout: float | None) -> Communicator:
-    """Returns the world for torch's present default group, a new one if need be. timeout: init()'s argument."""
+def _follow_default_group(world: Communicator, origin: _WorldOrigin, group: Any, timeout: float | None) -> Communicator:
+    """Returns the world communicator for torch's current default group, and rebuilds it if the ranks have changed.
+
+    timeout: init()'s argument.
+    """
     # One rank may call init() alone unless all can see that the ranks have changed. Another backend does not show that.
-    if origin.group and isinstance(group_comm := _members_of(group), Communicator) and not origin.follows(group):
+    if origin.group and isinstance(group_comm := _membership_token(group), Communicator) and not origin.follows(group):
         if _processes(group_comm) == _processes(world):
             origin.follow(group, is_compared=False)
         else:
-            world = _renew(world, origin, group)
+            world = _renew_world(world, origin, group)
             origin = _origin_of(world) or origin
     elif not origin.group and launcher.torch_group():
         if world.size == 1 and ancestors.is_child_of_script():  # Only now can it see the others.
-            world = _renew(world, origin, group)
+            world = _renew_world(world, origin, group)
             origin = _origin_of(world) or origin
         conflicts.report_group(world.rank, world.size)
     if origin.timeout == world.timeout:
@@ -274,14 +288,17 @@ def _follow_default_group(world: Communicator, origin: _Origin, group: Any, time
 def _processes(comm: Communicator) -> list[tuple[str, tuple[int, ...]]]:
     """Returns the host name and the process identity of each rank.
 
-    The lists of a world and of a later group are equal if both have the same ranks, and no rank has created another
+    The world's list equals that of a later process group if both have the same ranks, and no rank has created another
     world in between.
     """
     return [(peer.host, peer.process) for peer in comm._roster.peers]
 
 
-def _renew(old: Communicator, origin: _Origin, group: Any) -> Communicator:
-    """Returns `old` if it works and has the group's ranks, else a new world. Collective over the group."""
+def _renew_world(old: Communicator, origin: _WorldOrigin, group: Any) -> Communicator:
+    """Returns the world `old` if it is usable and has the ranks of `group`, else a new world.
+
+    Collective over `group`.
+    """
     global _world
     is_default = origin.timeout == old.timeout
     timeout = _default_timeout(group) if is_default else old.timeout
@@ -300,7 +317,10 @@ def _renew(old: Communicator, origin: _Origin, group: Any) -> Communicator:
 
 
 def _meet_in_group(settings: Settings, old: Communicator | None = None) -> Communicator:
-    """Creates a world of the ranks of torch's default group, or returns `old` if all have it and keep their ranks."""
+    """Creates a world communicator from the ranks of torch's default group.
+
+    Returns `old` instead if every rank has that same working communicator, with the same rank and size as in the group.
+    """
     rendezvous: Rendezvous = AloneRendezvous()
     if dist := launcher.torch_group():
         has_store = dist.get_backend() != "mpi"
@@ -326,7 +346,7 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
     if not own_file("join"):  # `pycoll run` says where to join
         settings = replace(settings, job=job)
         directions = former_members.find(job, settings.key, settings.timeout / 2)
-        linger = 0.0 if settings.key.is_drawn else _LINGER
+        linger = 0.0 if settings.key.is_drawn else _MIN_LISTEN_SECONDS
     while True:
         if directions:
             log.warning("init: the job at %s:%d is already running, so rank %d joins it", job.host, job.port, job.rank)
@@ -350,7 +370,10 @@ def _meet_at_rank_0(job: Job, settings: Settings, wait: bool) -> Communicator:
 
 
 def _make_group(rendezvous: Rendezvous, settings: Settings) -> Group:
-    """Creates the group of ranks that have met without MPI. If they run inside MPI tasks, MPI may carry their data."""
+    """Creates the Group after a rendezvous that did not use MPI.
+
+    If the ranks run in MPI tasks, MPI may carry the data.
+    """
     return make_group(rendezvous, settings, mpi_link(rendezvous, settings) if launcher.inner_launcher() else None)
 
 

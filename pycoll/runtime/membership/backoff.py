@@ -5,13 +5,15 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _SHORTEST_FAILURE, _LONGEST_PAUSE = 0.25, 120.0  # seconds: the least that a failure counts for, and the longest pause
-_MOST_NEWCOMERS = 1024  # newcomers that are remembered
+_MAX_TRACKED_NEWCOMERS = 1024  # newcomers that are remembered
 
 
 class Failure(NamedTuple):
-    """A newcomer's record of failed joins.
+    """The failed join attempts of one newcomer, which is a process that wants to join the job.
 
-    times: failures in a row. until: the time.monotonic() when its pause ends.
+    times: failures in a row.
+    until: the time.monotonic() at which its backoff ends.
+    why: the reason for the last failure.
     """
 
     times: int = 0
@@ -20,7 +22,7 @@ class Failure(NamedTuple):
 
 
 class Backoff:
-    """The failed joins of newcomers, by a name that stays the same when they are restarted."""
+    """Tracks each newcomer's failed join attempts, by a name that stays the same when the newcomer is restarted."""
 
     def __init__(self) -> None:
         self._failures: dict[str, Failure] = {}  # oldest first
@@ -38,7 +40,7 @@ class Backoff:
             times = self._failures.pop(name, Failure()).times + 1
             pause = min(max(seconds, _SHORTEST_FAILURE) * 2 ** min(times - (len(names) > 1), 16), _LONGEST_PAUSE)
             self._failures[name] = Failure(times, time.monotonic() + pause, why)
-        while len(self._failures) > _MOST_NEWCOMERS:
+        while len(self._failures) > _MAX_TRACKED_NEWCOMERS:
             del self._failures[next(iter(self._failures))]
 
     def note_success(self, names: Sequence[str]) -> None:
@@ -47,7 +49,11 @@ class Backoff:
 
 
 class Candidate(NamedTuple):
-    """A newcomer whose pause is over. failures: failed joins in a row. waited: seconds since it asked to join."""
+    """A process that waits to join the job, and is not in a backoff.
+
+    failures: its failed join attempts in a row.
+    waited: seconds since it asked to join.
+    """
 
     name: str
     failures: int
@@ -55,9 +61,9 @@ class Candidate(NamedTuple):
 
 
 def choose(candidates: Sequence[Candidate]) -> list[int]:
-    """Returns the indices of the candidates to invite: all that have not failed, or else the longest waiting one.
+    """Returns the indices of the candidates to invite: all without a failed attempt, or else the longest-waiting one.
 
-    One that has failed is invited alone, so that it cannot make the join of others fail.
+    A candidate that has failed before is invited alone, so that it cannot make the other candidates' join fail.
     """
     indices = range(len(candidates))
     return [i for i in indices if not candidates[i].failures] or [max(indices, key=lambda i: candidates[i].waited)]

@@ -20,13 +20,13 @@ class ArrayBackups:
     def __init__(self) -> None:
         self._arrays: list[Any] = []
         self._copies: list[Any] = []
-        self._backups: list[Backup] = []
+        self._other_library_backups: list[Backup] = []
 
     def keep(self, arrays: Sequence[Any], timeout: float = 300.0) -> None:
         """Copies the arrays' contents. timeout: for copying a device array that has no stream."""
         # A tensor without storage cannot be copied, and the operation refuses it.
         self._arrays = [
-            _writable(array) for array in arrays if not _is_from_other_library(array) and not lacks_storage(array)
+            _as_array(array) for array in arrays if not _is_from_other_library(array) and not lacks_storage(array)
         ]
         copies = self._copies
         self._copies = []
@@ -37,21 +37,21 @@ class ArrayBackups:
             else:
                 _copy_into(copy, array)
             self._copies.append(copy)
-        self._backups = []
+        self._other_library_backups = []
         for array in filter(_is_from_other_library, arrays):
             with suppress(InvalidArgument):  # What cannot be written cannot change either.
-                self._backups.append(Backup(array, timeout))
+                self._other_library_backups.append(Backup(array, timeout))
 
     def restore(self) -> None:
         """Writes the saved contents back into the arrays."""
         for array, copy in zip(self._arrays, self._copies, strict=False):  # There may be copies of released arrays.
             _copy_into(array, copy)
-        for backup in self._backups:
+        for backup in self._other_library_backups:
             backup.restore()
 
     def release(self) -> None:
-        """Drops the arrays, and the copies on devices, since the next copies may be made on other streams."""
-        self._arrays, self._backups = [], []
+        """Forgets the arrays, and frees the CUDA copies, since the next keep() may run on other streams."""
+        self._arrays, self._other_library_backups = [], []
         self._copies = [copy for copy in self._copies if not getattr(copy, "is_cuda", False)]
 
 
@@ -73,7 +73,7 @@ def _is_from_other_library(array: Any) -> bool:
     return hasattr(array, "__cuda_array_interface__") or hasattr(array, "__dlpack__")
 
 
-def _writable(array: Any) -> Any:
+def _as_array(array: Any) -> Any:
     return array if hasattr(array, "dtype") else np.asarray(memoryview(array))
 
 

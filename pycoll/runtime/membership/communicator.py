@@ -1,4 +1,4 @@
-"""The communicator Protocol that this package uses. It cannot import the real class, since comm/ imports it."""
+"""The communicator Protocol that this package uses. The real class cannot be imported: comm/ imports this package."""
 
 from collections.abc import Collection
 from typing import Any, Protocol
@@ -10,7 +10,7 @@ from ..messages import communicator
 
 
 class Communicator(communicator.Communicator, Protocol):
-    """The members of pycoll.Communicator that this package uses, including all private ones that it may access."""
+    """The attributes and methods of pycoll.Communicator that this package may use, including the private ones."""
 
     _settings: Settings
     _roster: Roster

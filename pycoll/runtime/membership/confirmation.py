@@ -1,9 +1,9 @@
 """A fault-tolerant barrier: if a rank is lost during it, either all survivors pass it or none does.
 
-It has two phases. After the first, a rank knows that all have arrived, and after the second, that all know this. Ranks
-that are interrupted in either phase ask each other whether any of them has passed the first. They do so on a spare
-communicator. The other ranks close their spare before they wait for survivors, so they need not answer.
-docs/internals/membership.md explains why this is correct.
+It has two phases. After the first, a rank knows that all ranks have arrived; after the second, that all ranks know
+this. Ranks that are interrupted in either phase ask each other whether any of them has passed the first. They do so on
+a spare communicator, a duplicate kept for this purpose. Ranks that were not interrupted close their spare before they
+wait for survivors, so they need not answer. docs/internals/membership.md explains why this is correct.
 """
 
 import time
@@ -58,7 +58,7 @@ def confirm(comm: Communicator) -> None:
 
 
 def give_up_spare(comm: Communicator) -> None:
-    """Closes the spare communicator that confirm() keeps for `comm`, so that no rank waits for this one there.
+    """Closes the spare communicator that confirm() keeps for `comm`, so that no peer waits for this rank on the spare.
 
     The next confirm() creates a new spare.
     """
@@ -86,9 +86,10 @@ def _make_spare(comm: Communicator) -> _SpareCommunicator:
 
 
 def _highest_confirmation(comm: Communicator, spare: _SpareCommunicator) -> int:
-    """Asks the interrupted ranks for the highest confirm() call that any of them knows all ranks to have reached.
+    """Returns the number of the latest confirm() call that some interrupted rank knows all ranks to have reached.
 
-    Returns that call's number, or 0 if the others decide without this rank. The spare cannot be used afterwards.
+    The interrupted ranks exchange their numbers over `spare`, which cannot be used afterwards. Returns 0 if this rank
+    is cut off, so that the other ranks decide without it.
     """
     give_up_spares()
     deadline = time.monotonic() + comm.timeout / 2  # Others may be waiting in shrink() already.

@@ -1,4 +1,7 @@
-"""The interface through which a Handover moves objects to new members. See docs/internals/membership.md."""
+"""The interface through which a Handover updates objects, such as optimizers, when ranks join or are lost.
+
+See docs/internals/membership.md.
+"""
 
 from functools import singledispatch
 from typing import Any, NamedTuple
@@ -21,7 +24,7 @@ class Follower:
     calls = 0  # Background collectives that it has started since the last change.
 
     def is_ready(self) -> bool:
-        """Whether ranks may join now."""
+        """Whether the object is in a state in which new ranks may join."""
         return True
 
     def is_stale(self) -> bool:
@@ -41,11 +44,17 @@ class Follower:
         """Aborts a background collective that is waiting for ranks that will never start it."""
 
     def extra_state(self, *, is_member: bool) -> dict[str, Any]:
-        """Returns, by name, the stateful objects that a joining rank gets besides the Handover's own."""
+        """Returns, by name, further objects whose state a joining rank must get, besides those given to the Handover.
+
+        is_member: False on the rank that is joining.
+        """
         return {}
 
 
 @singledispatch
 def follower_of(owner: object) -> Any:
-    """Returns the Follower of a Batches, a Snapshot or a pycoll optimizer, which register here; else None."""
+    """Returns the Follower of a Batches, a Snapshot or a pycoll optimizer, or None for any other object.
+
+    Those classes register their own implementations of this function.
+    """
     return None

@@ -50,11 +50,11 @@ def forget(job: Job) -> None:
 
 
 def find(job: Job, key: Key, seconds: float) -> Directions | None:
-    """Asks the members in this rank's saved file for a redirect to their job, and returns it, or None.
+    """Asks the members whose addresses this rank saved before its restart where to rejoin. Returns the answer, or None.
 
     It waits up to `seconds` while those members are alive but have not yet noticed that this rank was lost.
     """
-    addresses, begin = _addresses(job), time.monotonic()
+    addresses, begin = _saved_addresses(job), time.monotonic()
     warning, failures = begin + _WARNING_INTERVAL, 0
     while addresses and (left := begin + seconds - time.monotonic()) > 0:
         try:
@@ -78,17 +78,21 @@ def find(job: Job, key: Key, seconds: float) -> Directions | None:
     return None
 
 
-def _addresses(job: Job) -> list[str]:
-    """Returns the saved addresses, or none if their writer still lives, in which case this is a second job."""
+def _saved_addresses(job: Job) -> list[str]:
+    """Returns the member addresses that an earlier process of this rank has saved.
+
+    Returns [] if there is no readable file, or its writer is still running, in which case this is a second job.
+    """
     with suppress(*_FILE_ERRORS):
         return addresses_in(_file(job))
     return []
 
 
 def addresses_in(file: Path) -> list[str]:
-    """Returns the addresses in a file, or none if its writer still lives.
+    """Returns the member addresses saved in `file`, or [] if the process that wrote the file is still running.
 
-    Warns of a damaged file, whose addresses may be those of strangers. Raises OSError.
+    For a damaged file it warns and returns [], since the addresses may belong to unrelated processes. Raises OSError if
+    the file cannot be read.
     """
     with suppress(ValueError, TypeError, KeyError):
         record = json.loads(text := file.read_text())

@@ -29,14 +29,15 @@ from .join_server import Invitation, JoinServer
 from .reachability import Status, connected
 
 _MEETING_SECONDS = 5.0  # Invited newcomers have this long for each step of making the group.
-_MEETING_RANKS = 128  # Larger groups get more time in proportion, since all ranks connect to one member.
+_RANKS_PER_MEETING_TIMEOUT = 128  # Larger groups get more time in proportion, since all ranks connect to one member.
 _MOST_REASONS = 3  # the most reasons for a failure that a newcomer is told
 
 
 def admit(comm: Communicator, join_server: JoinServer, generation: int, first_number: int) -> Communicator | None:
-    """Returns the group of the members and all who wait to join, or None if nobody has joined. Collective.
+    """Admits waiting newcomers, and returns the enlarged communicator, or None if nobody has joined. Collective.
 
-    generation: the new group's. first_number: the member number of the first newcomer.
+    generation: the generation number of the new group.
+    first_number: the member number of the first newcomer.
     """
     here = np.array([join_server.has_newcomers, join_server.directory.knows(comm.members)])
     waiting, knows = comm.allgather(here).reshape(-1, 2).T.tolist()
@@ -44,7 +45,7 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
         _share_addresses(comm, join_server)
     if not any(waiting):
         join_server.reachability.share(())
-    candidates, chosen = _select(comm, join_server) if any(waiting) else ([], [])
+    candidates, chosen = _select_newcomers(comm, join_server) if any(waiting) else ([], [])
     if not chosen:
         confirm(comm)
         return None
@@ -87,7 +88,7 @@ def admit(comm: Communicator, join_server: JoinServer, generation: int, first_nu
     return grown
 
 
-def _select(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int, Candidate]], list[int]]:
+def _select_newcomers(comm: Communicator, join_server: JoinServer) -> tuple[list[tuple[int, Candidate]], list[int]]:
     """Chooses which waiting newcomers to invite. Collective.
 
     Returns all waiting newcomers, each with the rank that it has contacted, and the indices of the chosen ones.
@@ -110,8 +111,10 @@ def _gather_candidates(
 ) -> tuple[list[tuple[int, Candidate]], list[Status], bool]:
     """Gathers from all members the newcomers that wait to join. Collective.
 
-    Returns the candidates with the ranks that they have contacted, their reachability statuses followed by those of the
-    other newcomers, and whether to wait for reachability probes.
+    Returns three values:
+    - the candidates, each with the rank that it has contacted;
+    - the reachability statuses of the candidates, followed by those of newcomers that are not candidates yet;
+    - whether this grow() may wait for reachability probes.
     """
     own = [join_server.candidates(), join_server.statuses(), join_server.reachability.may_wait]
     gathered = allgather_bytes(comm, json.dumps(own).encode() if join_server.has_newcomers else b"")
@@ -168,9 +171,9 @@ def meet(invitation: Invitation, settings: Settings, kind: Any, extension: Exten
     address, _, inner = place.partition("/")
     job = job_at(invitation.rank, invitation.size, address)
     job = replace(job, id=f"{place} {invitation.generation}", root=invitation.root, inner=inner)
-    seconds = _MEETING_SECONDS * max(1, invitation.size / _MEETING_RANKS)
+    seconds = _MEETING_SECONDS * max(1, invitation.size / _RANKS_PER_MEETING_TIMEOUT)
     brief = replace(settings, timeout=min(settings.timeout, seconds), later_timeout=settings.timeout)
-    with closing(_Meeting(job, brief.timeout, settings.key, settings.ports, fallbacks=fallbacks)) as rendezvous:
+    with closing(_JoinRendezvous(job, brief.timeout, settings.key, settings.ports, fallbacks=fallbacks)) as rendezvous:
         rendezvous.numbers, rendezvous.hosts = invitation.numbers, [*contacted(settings), job.host]
         grown = kind(make_group(rendezvous, replace(brief, tentative=True), extension=extension))
     grown.timeout = settings.timeout
@@ -191,7 +194,7 @@ def _share_addresses(comm: Communicator, join_server: JoinServer) -> None:
     join_server.directory.learn(dict(zip(comm.members, cards, strict=True)))
 
 
-class _Meeting(TcpRendezvous):
+class _JoinRendezvous(TcpRendezvous):
     numbers: list[int]
 
     def world_rank(self, rank: int) -> int:

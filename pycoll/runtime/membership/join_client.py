@@ -36,7 +36,7 @@ _MOST_MISSED_GROWS = 3  # calls of grow() that other members may make while the 
 
 
 class JobEnded(TransportError):
-    """The members to which a restarted rank was directed have all ended."""
+    """The job that a restarted rank was told to rejoin has ended: none of its members is running."""
 
 
 def knock(
@@ -46,12 +46,13 @@ def knock(
 
     It contacts whichever member in `addresses` answers first, and stores the job's key in `settings.key`.
 
-    learn: fetches the members' state before the admission, given their reply to "ask". If it raises OSError, the join
-    starts over. Its time does not count towards the timeout. failure: why the previous attempt failed, if there was
-    one.
+    learn: fetches the members' training state before the admission, given their reply to the request "ask". If it
+        raises OSError, the join starts over. Its time does not count towards the timeout.
+    failure: why the previous attempt failed, if there was one.
 
-    Raises Timeout; InvalidArgument if the members require newcomers to fetch the state and `learn` is None; JobEnded if
-    `settings.directed` and the members have ended; TransportError if TLS authentication is refused.
+    Raises Timeout if no invitation arrives in time; InvalidArgument if the members require newcomers to fetch the state
+    and `learn` is None; JobEnded if `settings.directed` and the members have ended; TransportError if TLS
+    authentication is refused.
     """
     if settings.ports:  # If that fails, it is better that the members do not wait for this process.
         shared_port(settings.ports)
@@ -87,11 +88,11 @@ def _own_name() -> bytes:
 
 class _JoinClient:
     def __init__(self, addresses: Sequence[str], settings: Settings) -> None:
-        self._addresses, self._key, self._directed = addresses, settings.key, settings.directed
+        self._addresses, self._key, self._was_redirected = addresses, settings.key, settings.directed
         self._initial_key = replace(self._key)  # What one attempt learns is not used for the next.
         self._deadline = time.monotonic() + settings.timeout
         # a connection to a member that kept running while another one was silent
-        self._active: Connection | None = None
+        self._fallback_connection: Connection | None = None
         self.pause = ""  # the members' last message about the backoff
         self.trouble = ""  # the members that the last attempt could not reach
         self.has_connected = False
@@ -102,7 +103,7 @@ class _JoinClient:
         return self._deadline - time.monotonic()
 
     def join(self, learn: Callable[[Any], object] | None) -> Invitation:
-        member, self._active = self._active or self._connect(), None
+        member, self._fallback_connection = self._fallback_connection or self._connect(), None
         self.has_connected = True
         with closing(member):
             self._key.adopt(member.key)
@@ -123,9 +124,9 @@ class _JoinClient:
         return Invitation(**json.loads(answer))
 
     def _fetch_state(self, member: Connection, probes: ReachabilityClient, learn: Callable[[Any], object]) -> None:
-        """Waits until all members are reachable, and then fetches their state through `learn`.
+        """Waits until all members are reachable, and then fetches their training state by calling `learn`.
 
-        The order matters because members copy their state for each newcomer that asks.
+        Reachability comes first because the members copy their state for each newcomer that asks for it.
         """
         self._handle_notice(self._receive(member), probes)
         last_message = time.monotonic()
@@ -169,15 +170,15 @@ class _JoinClient:
 
     def _connect(self) -> Connection:
         try:
-            return dial(self._addresses, self._initial_key, self.seconds_left, once=self._directed)
+            return dial(self._addresses, self._initial_key, self.seconds_left, once=self._was_redirected)
         except (ConnectionRefusedError, ConnectionResetError) as error:
             raise JobEnded(f"init: the job to be joined has ended: {error}") from None
 
     def _receive(self, member: Connection) -> bytes:
         """Waits for the contacted member's next message.
 
-        A training step may take any time, so the member is given up only after other members have called grow() several
-        times without a message from it.
+        A training step may take any time, so silence alone is no failure. It raises ConnectionError only after other
+        members have called grow() several times while the contacted member stayed silent.
         """
         rounds = 0
         while True:
@@ -186,6 +187,6 @@ class _JoinClient:
             with suppress(InterruptedError):
                 other = dial(self._addresses, self._initial_key, self.seconds_left, request="watch", unless=member)
                 if (rounds := rounds + 1) == _MOST_MISSED_GROWS:
-                    self._active = other
+                    self._fallback_connection = other
                     raise ConnectionError("the contacted member does not respond, although others do")
                 other.close()

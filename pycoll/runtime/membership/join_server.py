@@ -1,7 +1,8 @@
 """The server at which processes wait to join a running job.
 
-A process sends the request "knock", and gets an Invitation once it can reach all members (reachability.py). Before that
-it may ask where the members serve their state, and fetch it without a time limit. join_client.py is the client.
+A process sends the request "knock", and gets an Invitation once it can reach all members (reachability.py). Before
+knocking, it may send "ask" to learn where the members serve their training state, and fetch that state without a time
+limit. join_client.py is the client.
 """
 
 import json
@@ -39,8 +40,10 @@ _MOST_LISTENERS = 1024  # the most join listeners behind one shared port
 class Invitation:
     """A newcomer's invitation to be rank `rank` of `size` in the next group.
 
-    address: where the ranks meet, a JoinServer.meeting_place(). numbers: all ranks' member numbers. generation: the new
-    group's. root: the rank that listens at the address.
+    address: where the ranks rendezvous, from JoinServer.meeting_place().
+    numbers: all ranks' member numbers.
+    generation: the generation number of the new group.
+    root: the rank that listens at `address`.
     """
 
     rank: int
@@ -66,34 +69,37 @@ class JoinServer:
             self.host = own_host(link, settings) or self.host
         #: What this member's listeners bind; "" is all interfaces.
         self.bound = self.host if interfaces or self.key.kind == "local" else ""
-        self._shared = shared_port(settings.ports) if settings.ports else None
+        self._shared_port = shared_port(settings.ports) if settings.ports else None
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         #: Its port; behind a shared port, its number there.
         self.port, bound = self._bind(settings.join_port)
         self._listener = Listener(bound, "join", self.key, self._on_request, shares_key=True)
         # Only the address without the key may cross the network.
         address = self._address(self._listener.port, self._listener.inner)
-        routes = self._routes(self._listener.port, self._listener.inner)
+        routes = self._numeric_addresses(self._listener.port, self._listener.inner)
         self.directory = Directory(address, settings.job, self.key, settings.ports, routes)
         self.reachability = ReachabilityServer(self.directory, self.key)
         self.address = f"{self.key.secret}@" * (self.key.kind == "drawn") + address
         self.serves_state = False  # If set, a newcomer must fetch the state before it asks to join.
         self.backoff = Backoff()
-        self._asking: list[Connection] = []
-        self._learning: list[Connection] = []
+        self._newcomers_asking_for_state: list[Connection] = []
+        self._newcomers_fetching_state: list[Connection] = []
         # requests to join, with the newcomer's name and the time
         self._join_requests: dict[Connection, tuple[str, float]] = {}
-        self._waiting: list[Connection] = []  # those of them that are not in a backoff
-        self._probing: list[Connection] = []  # the other newcomers
+        self._waiting_newcomers: list[Connection] = []  # those of them that are not in a backoff
+        self._probing_newcomers: list[Connection] = []  # the other newcomers
         self._last_keepalive = 0.0
 
     def _bind(self, former: int) -> tuple[int, socket.socket | Inner]:
-        """Binds this rank's former port, or a new one if that is taken. Returns the port and the bound endpoint."""
-        if self._shared:
+        """Binds the port `former`, which this rank had before it rejoined, or a new port if that one is taken.
+
+        Returns the port and the bound endpoint.
+        """
+        if self._shared_port:
             for number in (former, *range(_MOST_LISTENERS)):
                 with suppress(OSError):
-                    return number, self._shared.inner(join_name(number))
-            return 0, self._shared.inner()
+                    return number, self._shared_port.inner(join_name(number))
+            return 0, self._shared_port.inner()
         try:
             bound = bind(self.bound, former)
         except OSError:
@@ -101,17 +107,20 @@ class JoinServer:
         return bound.getsockname()[1], bound
 
     def _address(self, port: int, inner: str) -> str:
-        """Returns a listener's address on the job's network. inner: its name behind a shared port."""
-        return self._shared.address(inner, self.host) if self._shared else f"{self.host}:{port}"
+        """Returns a listener's address on the job's network.
 
-    def _routes(self, port: int, inner: str) -> list[str]:
+        inner: the listener's name, which selects it if several listeners share one port.
+        """
+        return self._shared_port.address(inner, self.host) if self._shared_port else f"{self.host}:{port}"
+
+    def _numeric_addresses(self, port: int, inner: str) -> list[str]:
         """Returns all numeric addresses of a listener."""
-        if self._shared:
-            return self._shared.addresses(inner)
+        if self._shared_port:
+            return self._shared_port.addresses(inner)
         return [f"{host}:{port}" for host in ([self.bound] if self.bound else _core.own_hosts(""))]
 
-    def _addresses(self, port: int, inner: str) -> str:
-        return ",".join(dict.fromkeys([self._address(port, inner), *self._routes(port, inner)]))
+    def _comma_separated_addresses(self, port: int, inner: str) -> str:
+        return ",".join(dict.fromkeys([self._address(port, inner), *self._numeric_addresses(port, inner)]))
 
     def _on_request(self, caller: Connection, request: str, body: bytes) -> None:
         if request == "directions":
@@ -127,44 +136,53 @@ class JoinServer:
 
     def new_place(self) -> socket.socket | Inner:
         """Binds an endpoint for another Listener that newcomers connect to."""
-        return self._shared.inner() if self._shared else bind(self.bound)
+        return self._shared_port.inner() if self._shared_port else bind(self.bound)
 
     def addresses_of(self, listener: Listener) -> str:
         """Returns a listener's comma-separated addresses: first that on the job's network, and then the fallbacks."""
-        return self._addresses(listener.port, listener.inner)
+        return self._comma_separated_addresses(listener.port, listener.inner)
 
     @property
     def asking(self) -> int:
-        """The number of newcomers that wait for the reply to "ask", as of the last poll()."""
-        return len(self._asking)
+        """The number of newcomers waiting to be told where to fetch the training state, as of the last poll()."""
+        return len(self._newcomers_asking_for_state)
 
     @property
     def learning(self) -> int:
-        """The number of newcomers that are fetching the state and have not asked to join, as of the last poll()."""
-        return len(self._learning)
+        """The number of newcomers that are fetching the training state and have not asked to join yet.
+
+        It is updated by poll() and reply().
+        """
+        return len(self._newcomers_fetching_state)
 
     @property
     def waiting(self) -> int:
         """The number of newcomers that wait to be admitted, as of the last poll()."""
-        return len(self._waiting)
+        return len(self._waiting_newcomers)
 
     @property
     def has_newcomers(self) -> bool:
         """Whether, at the last poll(), any newcomer was waiting to join or still probing its connectivity."""
-        return bool(self._waiting or self._probing)
+        return bool(self._waiting_newcomers or self._probing_newcomers)
 
     @property
     def needs_grow(self) -> bool:
-        """Like has_newcomers, but ignores newcomers that are fetching the state, whose probes are running already."""
-        return bool(self._waiting) or any(each not in self._asking + self._learning for each in self._probing)
+        """Whether a newcomer needs the members to call grow(), for its admission or its reachability probes.
+
+        Unlike has_newcomers, it ignores newcomers that are fetching the training state, whose probes already run.
+        """
+        return bool(self._waiting_newcomers) or any(
+            each not in self._newcomers_asking_for_state + self._newcomers_fetching_state
+            for each in self._probing_newcomers
+        )
 
     def statuses(self) -> list[Status]:
-        """Returns the reachability of the candidates(), and then of the other newcomers."""
-        return self.reachability.statuses(self._waiting + self._probing)
+        """Returns the reachability of this member's newcomers: first those in candidates(), then the rest."""
+        return self.reachability.statuses(self._waiting_newcomers + self._probing_newcomers)
 
     def candidates(self) -> list[Candidate]:
         """Returns the newcomers that wait to be admitted, as of the last poll()."""
-        knocks = [self._join_requests[caller] for caller in self._waiting]
+        knocks = [self._join_requests[caller] for caller in self._waiting_newcomers]
         return [Candidate(name, self.backoff.of(name).times, time.monotonic() - since) for name, since in knocks]
 
     def poll(self) -> None:
@@ -174,23 +192,23 @@ class JoinServer:
             if request == "watch":
                 reply(caller, b"")
             elif request == "ask":
-                self._asking.append(caller)
-            elif self.serves_state and caller not in self._learning:
+                self._newcomers_asking_for_state.append(caller)
+            elif self.serves_state and caller not in self._newcomers_fetching_state:
                 self.reachability.send(caller, ASK_FIRST)
             else:
                 self._handle_join_request(caller, body.decode(errors="replace"))
-        for callers in (self._asking, self._learning):
+        for callers in (self._newcomers_asking_for_state, self._newcomers_fetching_state):
             callers[:] = [caller for caller in callers if caller.may_wait("ask") and caller not in self._join_requests]
         self._join_requests = {
             caller: knock for caller, knock in self._join_requests.items() if caller.may_wait("knock")
         }
         now = time.monotonic()
-        self._waiting = [caller for caller in self._join_requests if not self._is_in_backoff(caller, now)]
-        self._probing = self.reachability.callers(but=self._waiting)
+        self._waiting_newcomers = [caller for caller in self._join_requests if not self._is_in_backoff(caller, now)]
+        self._probing_newcomers = self.reachability.callers(but=self._waiting_newcomers)
         if now > self._last_keepalive + _KEEPALIVE_INTERVAL:
             # Without keepalives, newcomers would take this member for one that is stopped.
             self._last_keepalive = now
-            for caller in self._waiting + self._probing:
+            for caller in self._waiting_newcomers + self._probing_newcomers:
                 self.reachability.send(caller, PAUSED)
 
     def _is_in_backoff(self, caller: Connection, now: float) -> bool:
@@ -210,27 +228,31 @@ class JoinServer:
             self.reachability.send(caller, PAUSED + f"{sentence} failed: {failure.why}".encode())
 
     def reply(self, answer: Any) -> None:
-        """Sends a JSON value to all newcomers that were asking at the last poll()."""
-        for caller in self._asking:
+        """Sends `answer` as JSON to all newcomers that were asking for the training state at the last poll()."""
+        for caller in self._newcomers_asking_for_state:
             self.reachability.send(caller, json.dumps(answer).encode())
-        self._learning += self._asking
-        self._asking = []
+        self._newcomers_fetching_state += self._newcomers_asking_for_state
+        self._newcomers_asking_for_state = []
 
     def meeting_place(self) -> str:
-        """Returns addresses at which this member can host the next group's rendezvous, as addresses_of() does."""
-        return self._addresses(0, secrets.token_hex(4)) if self._shared else self._addresses(free_port(), "")
+        """Returns the comma-separated addresses at which this member can host the next group's rendezvous."""
+        return (
+            self._comma_separated_addresses(0, secrets.token_hex(4))
+            if self._shared_port
+            else self._comma_separated_addresses(free_port(), "")
+        )
 
     def invite(self, invitations: Sequence[Invitation | None]) -> None:
         """Sends an invitation to each newcomer that was waiting at the last poll().
 
-        One whose entry is None keeps waiting. One that has left is noticed at the rendezvous.
+        A newcomer whose item in `invitations` is None keeps waiting. If a newcomer has left, the rendezvous notices it.
         """
-        for caller, invitation in zip(self._waiting, invitations, strict=True):
+        for caller, invitation in zip(self._waiting_newcomers, invitations, strict=True):
             if invitation:
                 caller.record("invitation", member=invitation.numbers[invitation.rank])
                 self.reachability.send(caller, json.dumps(asdict(invitation)).encode())
                 del self._join_requests[caller]
-        self._waiting = []
+        self._waiting_newcomers = []
 
     def close(self) -> None:
         self._listener.close()

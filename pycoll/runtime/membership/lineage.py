@@ -28,14 +28,15 @@ if TYPE_CHECKING:  # Methods import what admits newcomers, since the groups of t
 
 
 class Lineage:
-    """The state that a communicator shares with all its successors.
+    """The state that a communicator shares with its successors, which shrink(), grow() and rejoin() return.
 
     Every change of members passes through _replace().
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._current = weakref.ref(comm)  # A strong reference would keep a dropped communicator open.
-        self._retired: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()  # With generations.
+        # The generation of each communicator that has been replaced.
+        self._former_generations: weakref.WeakKeyDictionary[Communicator, int] = weakref.WeakKeyDictionary()
         self._generation = 0
         self._highest_member = -1  # The highest member number in the groups from which the current one has shrunk.
         self.survivors: Survivors | None = None
@@ -57,10 +58,13 @@ class Lineage:
         return self.current._settings
 
     def generation_of(self, comm: Communicator) -> int:
-        return self._retired.get(comm, self._generation)
+        return self._former_generations.get(comm, self._generation)
 
     def set_generation(self, generation: int, lost: Collection[int] = ()) -> None:
-        """Sets the generation of a communicator that was just made. lost: the members lost since the previous one."""
+        """Sets the generation (the count of membership changes) of a communicator that was just created.
+
+        lost: the members lost since the previous generation.
+        """
         self._generation = generation
         self.current._note_generation(generation, lost)
 
@@ -80,7 +84,7 @@ class Lineage:
         return join_server
 
     def shrink(self, comm: Communicator, seconds: float) -> Any:
-        """Implements Communicator.shrink(). comm: the calling communicator, which raises if it is closed."""
+        """Implements Communicator.shrink(). comm: the communicator on which it was called; a closed one raises."""
         deadline = time.monotonic() + seconds
         note(State.RECOVERING)
         give_up_spares()  # Others may come here only when they have stopped waiting for this rank on a spare.
@@ -124,7 +128,7 @@ class Lineage:
         return self._replace(successor, survivors)
 
     def grow(self, comm: Communicator) -> Any:
-        """Implements Communicator.grow(). comm: the calling communicator, which raises if it is closed."""
+        """Implements Communicator.grow(). comm: the communicator on which it was called; a closed one raises."""
         return repeat("grow", comm, self._admit, (PeerFailed,))
 
     def _admit(self, comm: Communicator) -> Communicator:
@@ -150,7 +154,10 @@ class Lineage:
         return self._replace(enter(dataclasses.replace(self.settings, timeout=comm.timeout), type(comm), wait))
 
     def join(self, learn: Callable[[Any], object]) -> Any:
-        """Joins the running job at the members' next grow(), from a single-rank communicator. learn: as in knock()."""
+        """Replaces this process's single-rank communicator by joining the running job at the members' next grow().
+
+        learn: fetches the members' training state; see join_client.knock().
+        """
         from .join import join
 
         return self._replace(join(self.settings, type(self.current), learn))
@@ -160,7 +167,10 @@ class Lineage:
         return self._replace(comm.dup())
 
     def close(self) -> None:
-        """Releases everything when the current communicator has closed without a successor."""
+        """Releases the join server, the survivors' channel and the cached weights.
+
+        Called when the current communicator has closed without a successor.
+        """
         self.weight_senders.clear()
         if self.survivors:
             self.survivors.leave()
@@ -176,11 +186,12 @@ class Lineage:
         old, fresh = self.current, successor._lineage
         if not fresh.outside:
             _record_change(old, successor, fresh._generation, is_part=self.is_part)
-        self._retired[old] = self._generation
+        self._former_generations[old] = self._generation
         self._current, successor._lineage = weakref.ref(successor), self
         if not old.closed:
             old.close()
-        for each in self._retired:  # They hold only the latest, so that nothing keeps the connections of those between.
+        # Replaced communicators hold only the latest, so that nothing keeps the connections of those between.
+        for each in self._former_generations:
             each._successor = successor
         if self.survivors and not survivors:
             self.survivors.leave()
@@ -194,7 +205,7 @@ class Lineage:
 
 
 def record(comm: Any, event: str, **facts: Any) -> None:
-    """Writes an event that all ranks know to a secure job's audit log, on one rank of each machine."""
+    """Writes an event that all ranks know of to a secure job's audit log. Only each machine's first rank writes."""
     if (guard := comm._settings.key.guard) and comm.node_rank == 0:
         guard.record(event, **facts)
 

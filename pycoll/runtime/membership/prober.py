@@ -22,7 +22,7 @@ INTERVAL = 0.25  # seconds between two heartbeats, or two attempts at one addres
 MISSED = 3  # intervals of silence after which a host no longer counts as reached
 UNACKNOWLEDGED = 2.0  # seconds after which a connection is replaced, since TCP's backoff would outlast an outage
 _KEEPALIVE_IDLE = 30  # seconds
-_MOST_CONNECTING = 64  # the most connections that are being made at once
+_MAX_PENDING_CONNECTIONS = 64  # the most connections that are being made at once
 _HANDSHAKE_TIMEOUT = 10.0  # seconds for a handshake; also the backoff after a refused key or certificate
 
 
@@ -43,7 +43,8 @@ def limit_retransmission(connection: Connection, seconds: float) -> None:
 def answer_probe(caller: Connection, host: str) -> None:
     """Replies to a probe with this host's id, and enables TCP keepalive.
 
-    A prober that gives up during an outage cannot say so, and the keepalive then frees the descriptor.
+    A prober that gives up during a network outage cannot close the connection at this end. The keepalive detects that,
+    so the file descriptor is freed.
     """
     with suppress(OSError):
         caller.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -56,7 +57,10 @@ _Target = tuple[str, tuple[str, ...]]  # the id of a host, and the addresses of 
 
 @dataclass
 class _Route:
-    """One address of a target. due: when the next attempt or heartbeat is, or the handshake's deadline."""
+    """One address of a probed host, and the state of the connection to it.
+
+    due: the time.monotonic() of the next connection attempt or heartbeat, or the deadline of a running handshake.
+    """
 
     target: _Target
     address: str
@@ -68,7 +72,9 @@ class _Route:
 class Prober:
     """A thread that tracks which hosts answer heartbeats.
 
-    on_turn: called on that thread after each event, and at least once an interval. Raises TransportError.
+    on_turn: called with this Prober on that thread after each event, and at least once per heartbeat interval.
+
+    Raises TransportError if the thread cannot be started.
     """
 
     def __init__(self, key: Key, on_turn: Callable[[Prober], object] | None = None) -> None:
@@ -114,7 +120,7 @@ class Prober:
                     self._on_iteration(self)
                 for ready, _ in self._selector.select(min(due - time.monotonic(), self.interval)):
                     if ready.data:
-                        self._attempt(self._receive, ready.data)
+                        self._run_or_disconnect(self._receive, ready.data)
                     else:
                         self._wakeup_reader.recv(1024)
                         self._update_routes()
@@ -128,23 +134,23 @@ class Prober:
             self._disconnect(route)
 
     def _run_timers(self) -> float:
-        """Runs the dials and heartbeats that are due, and returns when the next one is.
+        """Makes the connection attempts and sends the heartbeats that are due. Returns when the next one is due.
 
         Routes that have waited longest go first, so that unresponsive ones cannot starve the others.
         """
         now, routes = time.monotonic(), self._routes.values()
-        room = _MOST_CONNECTING - sum(bool(route.call) and not route.is_authenticated for route in routes)
+        room = _MAX_PENDING_CONNECTIONS - sum(bool(route.call) and not route.is_authenticated for route in routes)
         for route in sorted(routes, key=lambda route: route.due):
             if self._working_routes.get(route.target, route) is not route:
                 self._disconnect(route)
             elif route.due <= now and route.call:
-                self._attempt(self._send_heartbeat, route)
+                self._run_or_disconnect(self._send_heartbeat, route)
             elif route.due <= now and room > 0:
                 room -= 1
-                self._attempt(self._dial, route)
+                self._run_or_disconnect(self._dial, route)
         return min((route.due for route in routes if route.due > now), default=math.inf)
 
-    def _attempt(self, step: Callable[[_Route], None], route: _Route) -> None:
+    def _run_or_disconnect(self, step: Callable[[_Route], None], route: _Route) -> None:
         try:
             step(route)
         except (OSError, ValueError, OverflowError) as error:

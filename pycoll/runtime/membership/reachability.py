@@ -14,7 +14,9 @@ PEERS = b"peers "  # begins a message with Peers
 class Peers(NamedTuple):
     """The hosts that a newcomer has to probe.
 
-    members: each member host's name for messages, and its addresses. interval: the seconds between heartbeats.
+    members: by host id, the description of each member host for messages, and its addresses.
+    newcomers: by host id, the addresses of the hosts that have only newcomers.
+    interval: the seconds between heartbeats.
     """
 
     members: dict[str, tuple[str, Sequence[str]]]
@@ -33,9 +35,10 @@ class Report(NamedTuple):
 
     @classmethod
     def parse(cls, body: bytes) -> Report:
-        """Parses a report.
+        """Parses a newcomer's JSON report.
 
-        Raises ValueError, so that a malformed one ends its connection and not the members' grow().
+        Raises ValueError if it is malformed, which closes the newcomer's connection instead of failing the members'
+        grow().
         """
         match json.loads(body):
             case [str(host), list(addresses), list(dialed), list(heard), bool(was_cut_off)]:
@@ -45,7 +48,7 @@ class Report(NamedTuple):
 
 
 class Status(NamedTuple):
-    """A newcomer's reachability, as all members learn it in grow()."""
+    """Which hosts a newcomer can reach. All members learn this in grow()."""
 
     host: str = ""
     addresses: Sequence[str] = ()
@@ -56,9 +59,9 @@ class Status(NamedTuple):
 
 
 def connected(indices: Iterable[int], statuses: Sequence[Status]) -> list[int]:
-    """Returns a subset of these newcomers' indices in which all can reach each other.
+    """Returns a subset of `indices` (into `statuses`) whose newcomers can all reach each other.
 
-    Of two newcomers that cannot, the first is kept.
+    Of two newcomers that cannot reach each other, the earlier one is kept.
     """
     pairs = {frozenset((status.host, other)) for status in statuses for other in status.others}
     kept: list[int] = []

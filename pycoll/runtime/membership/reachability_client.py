@@ -26,23 +26,25 @@ _SPARE_DESCRIPTORS = 256  # descriptors
 class ReachabilityClient:
     """Runs a joining process's connectivity probes, and sends the results to the member that it has contacted.
 
-    contact: the connection to that member. since: when this process first asked to join. Raises OSError and
-    TransportError.
+    contact: the connection to that member.
+    since: the time.monotonic() at which this process first asked to join.
+
+    Raises OSError or TransportError if its sockets or its thread cannot be created.
     """
 
     def __init__(self, contact: Connection, settings: Settings, since: float) -> None:
-        self._contact, self._host = contact, own_host()
+        self._member_connection, self._host = contact, own_host()
         self._peers = Peers({}, {}, INTERVAL)
-        self._last_probe: dict[str, float] = {}  # when each host's last probe arrived
-        self._last_all_reached, self._was_cut_off = since, False
-        self._sent, self._due, self._report_lock = b"", 0.0, threading.Lock()
+        self._last_probe_times: dict[str, float] = {}  # when each host's last probe arrived
+        self._all_reached_time, self._was_cut_off = since, False
+        self._last_sent_report, self._next_report_time, self._report_lock = b"", 0.0, threading.Lock()
         self._addresses: list[str] = []
         limit_retransmission(contact, UNACKNOWLEDGED)
         with ExitStack() as stack:
             self._listen(settings, stack)
-            self._prober = Prober(settings.key, self._report)
+            self._prober = Prober(settings.key, self._send_report)
             stack.callback(self._prober.close)
-            self._report(self._prober)  # The member must have a report before the next request.
+            self._send_report(self._prober)  # The member must have a report before the next request.
             self._stack = stack.pop_all()
 
     def close(self) -> None:
@@ -68,7 +70,10 @@ class ReachabilityClient:
         return f"this process cannot reach {', '.join(parts)}" if parts else ""
 
     def _listen(self, settings: Settings, stack: ExitStack) -> None:
-        """Listens for probes at the addresses that the TCP transport will use, for peers that accept no connections."""
+        """Listens for probes at the addresses that the TCP transport will use.
+
+        A peer that accepts no incoming connections can then still count as reachable, by probing this process.
+        """
         interfaces, is_local = settings.interface or ",".join(settings.interfaces), settings.key.kind == "local"
         if settings.ports:
             shared = shared_port(settings.ports)
@@ -85,8 +90,8 @@ class ReachabilityClient:
 
     def _on_probe(self, caller: Connection, _: str, body: bytes) -> None:
         host, now = body.decode(), time.monotonic()
-        is_news = now - self._last_probe.get(host, 0.0) > MISSED * self._peers.interval
-        self._last_probe[host] = now
+        is_news = now - self._last_probe_times.get(host, 0.0) > MISSED * self._peers.interval
+        self._last_probe_times[host] = now
         answer_probe(caller, self._host)
         if is_news:
             self._prober.wake()
@@ -96,25 +101,28 @@ class ReachabilityClient:
         return [host for host, when in dict(times).items() if when > oldest]
 
     def _unreached_members(self, prober: Prober) -> list[str]:
-        reached = {self._host, *self._recent_hosts(prober.answered), *self._recent_hosts(self._last_probe)}
+        reached = {self._host, *self._recent_hosts(prober.answered), *self._recent_hosts(self._last_probe_times)}
         return [host for host in self._peers.members if host not in reached]
 
-    def _report(self, prober: Prober) -> None:
-        """Sends the member a report once an interval, and at once if a change can decide an admission."""
+    def _send_report(self, prober: Prober) -> None:
+        """Sends the contacted member a Report periodically, and at once if a change may affect the admission."""
         with self._report_lock:
             now, is_complete = time.monotonic(), not self._unreached_members(prober)
             if not (is_complete and self._peers.members):
-                self._was_cut_off |= now > self._last_all_reached + _OUTAGE_SECONDS
+                self._was_cut_off |= now > self._all_reached_time + _OUTAGE_SECONDS
             else:
-                self._last_all_reached = now
-            dialed, probed_by = [self._host, *self._recent_hosts(prober.answered)], self._recent_hosts(self._last_probe)
+                self._all_reached_time = now
+            dialed, probed_by = (
+                [self._host, *self._recent_hosts(prober.answered)],
+                self._recent_hosts(self._last_probe_times),
+            )
             body = json.dumps(Report(self._host, self._addresses, dialed, probed_by, self._was_cut_off)).encode()
             news = body if is_complete else b""
-            if news == self._sent and now < self._due:
+            if news == self._last_sent_report and now < self._next_report_time:
                 return
-            self._sent, self._due = news, now + prober.interval / 2
+            self._last_sent_report, self._next_report_time = news, now + prober.interval / 2
             try:
-                self._contact.request("reach", body, _SEND_TIMEOUT)
+                self._member_connection.request("reach", body, _SEND_TIMEOUT)
             except OSError:
                 with suppress(OSError):  # The thread that reads the connection then makes a new one.
-                    self._contact.socket.shutdown(socket.SHUT_RDWR)
+                    self._member_connection.socket.shutdown(socket.SHUT_RDWR)

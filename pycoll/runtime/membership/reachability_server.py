@@ -19,9 +19,9 @@ from .reachability import PEERS, Peers, Report, Status
 # hosts or newcomers for which the interval grows by one step, to bound the heartbeats a second
 _HOSTS_PER_INTERVAL = 32
 _SILENCE_TIMEOUT = 30.0  # seconds of silence after which a newcomer is dropped, or no longer dialed
-# A grow() that comes _RARE_GROW_GAP seconds after the last one waits _GRACE for probes, since the next may be far off.
-# It does so once in _GRACE_PERIOD at most.
-_RARE_GROW_GAP, _GRACE, _GRACE_PERIOD = 0.5, 0.1, 5.0
+# A grow() that comes _RARE_GROW_GAP seconds after the last one waits _PROBE_WAIT_SECONDS for probes, since the next may
+# be far off. It does so once in _PROBE_WAIT_INTERVAL at most.
+_RARE_GROW_GAP, _PROBE_WAIT_SECONDS, _PROBE_WAIT_INTERVAL = 0.5, 0.1, 5.0
 
 
 @dataclass
@@ -34,42 +34,42 @@ class _Newcomer:
 class ReachabilityServer:
     """A member's side of the reachability probes.
 
-    handle_report() runs on the control server's thread, and the rest in grow().
+    handle_report() runs on the control server's thread. The other methods run on the thread that calls grow().
     """
 
     def __init__(self, directory: Directory, key: Key) -> None:
         self._directory, self._key = directory, key
-        self._changed = threading.Condition()
+        self._newcomers_changed = threading.Condition()
         self._newcomers: dict[Connection, _Newcomer] = {}
         self._all_newcomers: Sequence[Status] = ()  # the newcomers at all members, as of the last grow()
         self._peers = Peers({}, {}, INTERVAL)
         self._prober: Prober | None = None
-        self._last_share = self._last_wait = -math.inf
+        self._last_share_time = self._last_wait_time = -math.inf
 
     def send(self, caller: Connection, payload: bytes) -> None:
         """Replies to a newcomer under the lock.
 
         Two threads write to the connection, and messages must be sent in the order in which they were signed.
         """
-        with self._changed:
+        with self._newcomers_changed:
             reply(caller, payload)
 
     def handle_report(self, caller: Connection, body: bytes) -> None:
         report = Report.parse(body)
-        with self._changed:
+        with self._newcomers_changed:
             if caller not in self._newcomers:
                 limit_retransmission(caller, _SILENCE_TIMEOUT)
                 self._newcomers[caller] = _Newcomer(report)
                 self._update_peers()
             self._newcomers[caller].report, self._newcomers[caller].reported = report, time.monotonic()
             self._send_peers(caller)
-            self._changed.notify()
+            self._newcomers_changed.notify()
 
     def callers(self, but: Sequence[Connection]) -> list[Connection]:
         """Returns the newcomers that are still connected, except those in `but`."""
         if not self._newcomers:
             return []
-        with self._changed:
+        with self._newcomers_changed:
             self._update_peers()
             return [caller for caller in self._newcomers.keys() - but if caller.may_wait("reach")]
 
@@ -78,8 +78,11 @@ class ReachabilityServer:
         return bool(newcomer and newcomer.report.was_cut_off)
 
     def statuses(self, callers: Sequence[Connection]) -> list[Status]:
-        """Returns each of these newcomers' Status, relative to the current members rather than those that it probed."""
-        with self._changed:
+        """Returns the Status of each newcomer in `callers`.
+
+        It is computed against the current members, which may differ from the members that the newcomer has probed.
+        """
+        with self._newcomers_changed:
             if callers:
                 self._update_peers()
             return [self._status(self._newcomers[each]) if each in self._newcomers else Status() for each in callers]
@@ -88,16 +91,16 @@ class ReachabilityServer:
     def may_wait(self) -> bool:
         """Whether this grow() may wait in await_probes(), which is rate-limited. Read it before calling share()."""
         now = time.monotonic()
-        return now > self._last_share + _RARE_GROW_GAP and now > self._last_wait + _GRACE_PERIOD
+        return now > self._last_share_time + _RARE_GROW_GAP and now > self._last_wait_time + _PROBE_WAIT_INTERVAL
 
     def share(self, statuses: Sequence[Status]) -> None:
         """Tells this member's newcomers which hosts to probe, and probes newcomers that cannot connect to this host.
 
         statuses: the newcomers that wait at any member. Probes of other newcomers are stopped.
         """
-        self._all_newcomers, self._last_share = statuses, time.monotonic()
+        self._all_newcomers, self._last_share_time = statuses, time.monotonic()
         if statuses:
-            with self._changed:
+            with self._newcomers_changed:
                 self._update_peers()
                 for caller in self._newcomers:
                     self._send_peers(caller)
@@ -117,9 +120,9 @@ class ReachabilityServer:
             statuses, hosts = map(self._status, self._newcomers.values()), self._peers.newcomers.keys()
             return all(each.is_ready and hosts <= set(each.others) for each in statuses)
 
-        self._last_wait = time.monotonic()
-        with self._changed:
-            self._changed.wait_for(is_done, _GRACE)
+        self._last_wait_time = time.monotonic()
+        with self._newcomers_changed:
+            self._newcomers_changed.wait_for(is_done, _PROBE_WAIT_SECONDS)
 
     def close(self) -> None:
         """Stops dialing newcomers."""
@@ -128,8 +131,14 @@ class ReachabilityServer:
             self._prober = None
 
     def _end_if_unused(self, prober: Prober) -> None:
-        """Closes a prober that has been idle for long, since no further grow() may come to do so."""
-        if time.monotonic() > max([self._last_share, *prober.answered.values()]) + _SILENCE_TIMEOUT + prober.interval:
+        """Closes the prober if it has long had no answer and no share() call.
+
+        Normally the next grow() closes it, but there may never be another grow().
+        """
+        if (
+            time.monotonic()
+            > max([self._last_share_time, *prober.answered.values()]) + _SILENCE_TIMEOUT + prober.interval
+        ):
             prober.close()
 
     def _status(self, newcomer: _Newcomer) -> Status:

@@ -24,7 +24,7 @@ class Recovery:
         comm._expect_losses()
         self.comm: Any = comm
         self._on_members = on_members
-        self._rounds = 0  # The number of confirmed pieces of work that this rank knows to be complete.
+        self._completed_runs = 0  # The number of confirmed pieces of work that this rank knows to be complete.
 
     def run[Result](
         self,
@@ -37,12 +37,15 @@ class Recovery:
     ) -> Result:
         """Returns the result of ``work()``, which is repeated until all survivors have it. Collective.
 
-        After a loss it calls `release`, shrinks `self.comm`, and then calls `undo` and `regroup`.
+        After the loss of a rank it calls `release`, shrinks `self.comm`, and then calls `undo` and `regroup`.
 
         undo: called with the error to restore what the work has changed, unless the survivors keep the result. It may
-        raise. regroup: moves the caller to the survivors' communicator. It is called again if a further loss interrupts
-        it. release: closes the caller's other communicators, on which survivors may be waiting for this rank.
-        confirmed: with False a rank returns as soon as it has the result, and others may still be interrupted.
+            raise.
+        regroup: called with the survivors' communicator, so that the caller can switch to it. It is called again if a
+            further loss interrupts it.
+        release: closes the caller's other communicators, on which survivors may be waiting for this rank.
+        confirmed: False skips the final confirm() barrier. A rank then returns as soon as it has the result, although
+            other ranks may still be interrupted.
         """
         attempts, keeps_result, regrouping = 0, False, False
         result: Any = None
@@ -58,7 +61,7 @@ class Recovery:
                     if confirmed:
                         complete = True
                         confirm(self.comm)
-                        self._rounds += 1
+                        self._completed_runs += 1
                 return result
             except LOSSES as loss:
                 if self.comm.closed:  # A run() inside this one has given up.
@@ -74,21 +77,24 @@ class Recovery:
     def shrink(self, complete: bool = False, attempts: int = 0) -> tuple[bool, int]:
         """Shrinks `self.comm` to the survivors, who agree whether to keep the interrupted work's result. Collective.
 
-        Returns whether they keep it, and the updated `attempts`.
+        complete: whether this rank has the result.
+        attempts: how often the work was interrupted since a rank was last lost.
 
-        complete: this rank has the result. attempts: how often the work was interrupted since a rank was last lost.
+        Returns whether the survivors keep the result, and the updated `attempts`.
         """
 
         def compare(comm: Communicator) -> tuple[Communicator, np.ndarray]:
-            gathered = comm.allgather(np.array([self._rounds, complete, attempts], np.int64))
+            gathered = comm.allgather(np.array([self._completed_runs, complete, attempts], np.int64))
             confirm(comm)
             return comm, gathered.reshape(-1, 3).T
 
         comm, states = repeat("continue", self.comm.shrink(), compare, LOSSES)
         # Ranks are in different rounds only if an outage has outlasted their wait in a confirmation.
-        keeps_result = bool(states[0].max() > self._rounds or (states[0] + states[1]).min() > self._rounds)
+        keeps_result = bool(
+            states[0].max() > self._completed_runs or (states[0] + states[1]).min() > self._completed_runs
+        )
         attempts = 0 if keeps_result or comm.size < self.comm.size else int(states[2].max()) + 1
-        self.comm, self._rounds = comm, self._rounds + keeps_result
+        self.comm, self._completed_runs = comm, self._completed_runs + keeps_result
         _check_attempts("continue", comm, attempts)
         if attempts and comm.rank == 0:
             log.warning("continue: an operation was interrupted although all %d ranks are alive", comm.size)
@@ -99,7 +105,7 @@ class Recovery:
     def follow(self, comm: Communicator) -> None:
         """Switches to `comm`, which may include new ranks, and restarts the count of completed work on all ranks."""
         if comm is not self.comm:
-            self.comm, self._rounds = comm, 0
+            self.comm, self._completed_runs = comm, 0
             if self._on_members:
                 self._on_members(comm.members)
 

@@ -4,9 +4,10 @@ from collections.abc import Sequence
 
 
 def keepers(node_of: Sequence[int]) -> list[int]:
-    """Returns, for each rank, the rank that keeps its replica.
+    """Returns, for each rank, the rank that keeps a replica of its state.
 
-    The replicas of a node's ranks are spread over the ranks of the next node. On a single node, the next rank keeps it.
+    The replicas of a node's ranks are spread over the ranks of the next node. In a single-node job, rank r's replica is
+    kept by rank r + 1, wrapping around.
     """
     members: dict[int, list[int]] = {}
     for rank, node in enumerate(node_of):

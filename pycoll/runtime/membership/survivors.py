@@ -1,4 +1,4 @@
-"""The survivors of a failure, while they form the next group. See docs/internals/membership.md."""
+"""The channel on which the survivors of a failure agree on the next group. See docs/internals/membership.md."""
 
 import time
 
@@ -9,12 +9,13 @@ from .communicator import Communicator
 
 
 class Survivors(Rendezvous):
-    """The channel over which the survivors of successive groups agree on the next group.
+    """The channel on which ranks agree who has survived a failure. It is reused for later failures.
 
-    It uses the transport of the first of these groups, and its ranks keep the numbers that they had there.
+    It takes over the transport of `comm`, the first group that failed, and goes on addressing ranks by their rank in
+    `comm`.
 
     optional: ranks that need no agreement may leave instead of taking part, and agree() raises Timeout if too few
-    remain.
+        remain.
     """
 
     def __init__(self, comm: Communicator, *, optional: bool = False) -> None:
@@ -23,7 +24,7 @@ class Survivors(Rendezvous):
         patience = patience_of(comm._settings, comm.transport)
         comm._set_patience(*patience)  # A rank that shrinks wants to continue, even if the job did not expect losses.
         self._healing_timeout = comm.timeout if patience.needs_quorum else 0.0  # for a partition to heal
-        self._optional = optional
+        self._is_agreement_optional = optional
         self._membership = _core.Membership(comm._hand_over())
         self._members, self._deadline = self._membership.members, 0.0
 
@@ -48,7 +49,7 @@ class Survivors(Rendezvous):
         deadline: a time.monotonic() value.
         """
         self._deadline = deadline
-        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing_timeout, self._optional)
+        self._membership.agree(max(deadline - time.monotonic(), 0), self._healing_timeout, self._is_agreement_optional)
         self._members = self._membership.members  # Each use of that makes a new list.
         self.rank, self.size = self._members.index(self._own_rank), len(self._members)
 

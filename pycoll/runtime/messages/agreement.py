@@ -34,19 +34,21 @@ def agreement(comm: Communicator, subject: str, timeout: float | None = None) ->
         timeout: seconds to wait for the other ranks; default: the communicator's.
 
     Yields:
-        A dictionary for the values that must be equal, by their names in errors: texts or what `fingerprint` takes.
+        A dictionary to fill with the values that must be equal. Each key names its value in error messages. Values are
+        strings, or anything that `fingerprint` takes.
 
     Raises:
-        InvalidArgument or MismatchError: the block raised it on some rank; one sentence on all ranks.
-        MismatchError: a fact differs; names the first one, on the lowest rank where it is not as on rank 0.
-        Error: the block raised something else on another rank. Where it did, that is raised as it is.
+        InvalidArgument or MismatchError: the block raised it on some rank. All ranks get the same message.
+        MismatchError: a value differs. The message names the first such value on the lowest rank that differs from
+            rank 0.
+        Error: the block raised another kind of exception on another rank. That rank re-raises its own exception.
     """
     facts: dict[str, object] = {}
     own, refusal = _Statement(subject), None
     try:
         yield facts
         if comm.size > 1:
-            own = _Statement(subject, [(what, _text(fact)) for what, fact in facts.items()])
+            own = _Statement(subject, [(what, _comparable_text(fact)) for what, fact in facts.items()])
     except Exception as error:
         own, refusal = _Statement(subject, [], _shared_error_class(error), describe(error)), error
     if comm.size == 1:
@@ -71,7 +73,10 @@ class _Statement(NamedTuple):
 
 
 def _all_equal(comm: Communicator, own: _Statement, timeout: float | None) -> bool:
-    """Whether all ranks have the same statement. An error is hashed as None, so that the others see a difference."""
+    """Whether all ranks have the same _Statement. Collective.
+
+    A rank that has an error hashes None instead, so that the ranks without an error see a difference.
+    """
     extremes = extremes_of(own if own.refusal is None else None)
     comm.allreduce(extremes, "max", timeout=timeout)
     return all_equal(extremes)
@@ -130,17 +135,17 @@ def _describe_difference(comm: Communicator, statements: Sequence[_Statement]) -
 
 
 def _shared_error_class(error: BaseException) -> type[Error] | None:
-    """Returns the class that all ranks raise for an error, or None if only this rank raises it."""
+    """Returns InvalidArgument or MismatchError if `error` is one, since all ranks then raise that class; else None."""
     return next((kind for kind in (InvalidArgument, MismatchError) if isinstance(error, kind)), None)
 
 
 def with_rank(comm: Communicator, message: str, rank: int) -> str:
-    """Returns an error message that names the rank, unless it names one already."""
+    """Returns `message` with "(on rank N)" appended, unless it already names a rank."""
     return message if re.search(r"\brank \d", message) else f"{message} (on rank {comm.world_rank(rank)})"
 
 
 def describe(error: BaseException) -> str:
-    """Returns an exception's text for other ranks, even if its __str__ raises."""
+    """Returns an exception's text, to be sent to other ranks. It works even if the exception's __str__ raises."""
     try:
         return str(error) if isinstance(error, Error) else f"{type(error).__name__}: {error}"
     except Exception as another:
@@ -153,7 +158,7 @@ def headline(error: BaseException) -> str:
     return f"{name}: {describe(error).removeprefix(f'{name}: ')}".partition("\n")[0].removesuffix(": ")
 
 
-def _text(fact: object) -> str:
+def _comparable_text(fact: object) -> str:
     return fact if isinstance(fact, str) else fingerprint(fact)
 
 

@@ -1,10 +1,10 @@
-"""The communicator Protocol that this package uses. It cannot import the real class, since comm/ imports it."""
+"""The communicator Protocol that this package uses. The real class cannot be imported: comm/ imports this package."""
 
 from typing import Any, Protocol
 
 
 class Communicator(Protocol):
-    """The members of pycoll.Communicator that this package uses. It may access no private one but `_abort`."""
+    """The attributes and methods of pycoll.Communicator that this package may use. Only `_abort` is private."""
 
     timeout: float
 

@@ -1,4 +1,4 @@
-"""Collectives of Python objects: sizes first, then the objects as messages of bytes (pickling.py)."""
+"""Collectives on Python objects. Ranks exchange the sizes first, and then the bytes that pickling.py produces."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,7 +21,7 @@ class ObjectCollectives(_core.Communicator):
 
     def broadcast_object(self: Communicator, thing: Any = None, root: int = 0, *, timeout: float | None = None) -> Any:
         """Returns rank `root`'s object on every rank. The other ranks' `thing` is ignored. Collective."""
-        packed = _Packed(self, "broadcast_object", lambda: dumps(thing)) if self.rank == root else None
+        packed = _PickledObject(self, "broadcast_object", lambda: dumps(thing)) if self.rank == root else None
         size = np.array([packed.size if packed else 0], np.int64)
         self.broadcast(size, root, timeout=timeout)
         _raise_pickling_error(self, [int(size[0])], root, packed, timeout)
@@ -31,18 +31,18 @@ class ObjectCollectives(_core.Communicator):
 
     def allgather_object(self: Communicator, thing: Any, *, timeout: float | None = None) -> list[Any]:
         """Returns every rank's object, in rank order, on every rank. Collective."""
-        packed = _Packed(self, "allgather_object", lambda: dumps(thing))
+        packed = _PickledObject(self, "allgather_object", lambda: dumps(thing))
         counts = _gather_sizes(self, packed, timeout)
-        return _unpacked(self.allgather(packed.message, counts=counts, timeout=timeout), counts)
+        return _unpickle_all(self.allgather(packed.message, counts=counts, timeout=timeout), counts)
 
     def gather_object(
         self: Communicator, thing: Any, root: int = 0, *, timeout: float | None = None
     ) -> list[Any] | None:
         """Returns every rank's object, in rank order, on rank `root`; None on the others. Collective."""
-        packed = _Packed(self, "gather_object", lambda: dumps(thing))
+        packed = _PickledObject(self, "gather_object", lambda: dumps(thing))
         counts = _gather_sizes(self, packed, timeout)
         everything = self.gather(packed.message, root=root, counts=counts, timeout=timeout)
-        return _unpacked(everything, counts) if self.rank == root else None
+        return _unpickle_all(everything, counts) if self.rank == root else None
 
     def scatter_object(
         self: Communicator, things: Sequence[Any] | None = None, root: int = 0, *, timeout: float | None = None
@@ -59,7 +59,7 @@ class ObjectCollectives(_core.Communicator):
             messages.extend(dumps(thing) for thing in things or ())
             return np.concatenate(messages)
 
-        packed = _Packed(self, "scatter_object", pack) if self.rank == root else None
+        packed = _PickledObject(self, "scatter_object", pack) if self.rank == root else None
         sizes = np.zeros(self.size, np.int64)
         if packed:
             sizes[:] = packed.size if packed.error else [message.size for message in messages]
@@ -70,7 +70,7 @@ class ObjectCollectives(_core.Communicator):
         return loads(received)
 
 
-def _gather_sizes(comm: Communicator, packed: _Packed, timeout: float | None) -> list[int]:
+def _gather_sizes(comm: Communicator, packed: _PickledObject, timeout: float | None) -> list[int]:
     """Gathers the size of every rank's message. Raises on all ranks if one could not pickle its object."""
     sizes = comm.allgather(np.array([packed.size], np.int64), timeout=timeout).tolist()
     _raise_pickling_error(comm, sizes, 0, packed, timeout)
@@ -78,9 +78,12 @@ def _gather_sizes(comm: Communicator, packed: _Packed, timeout: float | None) ->
 
 
 def _raise_pickling_error(
-    comm: Communicator, sizes: list[int], first: int, packed: _Packed | None, timeout: float | None
+    comm: Communicator, sizes: list[int], first: int, packed: _PickledObject | None, timeout: float | None
 ) -> None:
-    """Raises on all ranks if a size is negative, which marks an error message. first: the rank of the first size."""
+    """Raises on all ranks if one could not pickle its object, which it signals by a negative size. Collective.
+
+    sizes: the message sizes of consecutive ranks, starting with rank `first`.
+    """
     refused = next((i for i, size in enumerate(sizes) if size < 0), None)
     if refused is None:
         return
@@ -90,8 +93,11 @@ def _raise_pickling_error(
     raise (packed and packed.error) or InvalidArgument(text.tobytes().decode())
 
 
-class _Packed:
-    """A pickled object, or else the message of the error that pickling raised, with a negative `size`."""
+class _PickledObject:
+    """A pickled object as a byte array, `message`.
+
+    If pickling failed, `message` is the error's text instead, and `size` is negative.
+    """
 
     def __init__(self, comm: Communicator, operation: str, pack: Callable[[], np.ndarray]) -> None:
         self.error: Exception | None = None
@@ -106,7 +112,7 @@ class _Packed:
             self.size = -self.message.size
 
 
-def _unpacked(everything: np.ndarray, sizes: Sequence[int]) -> list[Any]:
+def _unpickle_all(everything: np.ndarray, sizes: Sequence[int]) -> list[Any]:
     return [loads(message) for message in np.split(everything, np.cumsum(sizes)[:-1])]
 
 

@@ -13,12 +13,12 @@ _ALIGNMENT = 64  # Array offsets and message lengths are multiples of this many 
 
 
 def dumps(content: Any) -> np.ndarray:
-    """Returns a copy of the object as a uint8 array. Raises what pickle raises for it.
+    """Serializes the object into a new uint8 array. Raises pickle's exception if the object cannot be pickled.
 
-    The message is a table (int64: the number of arrays, the bytes of the pickle, whether the pickle has tensors, the
-    bytes of each array), the pickle, and the arrays.
+    The array holds a header, the pickle, and the data of the object's arrays. The header's int64 values are the number
+    of arrays, the pickle's length in bytes, whether the pickle has tensors, and each array's length in bytes.
     """
-    pickled, has_tensors, arrays = _pickled(content)
+    pickled, has_tensors, arrays = _pickle_out_of_band(content)
     table = np.array([len(arrays), len(pickled), has_tensors, *(array.nbytes for array in arrays)], np.int64)
     begins, end = _layout(table)
     message = np.empty(end, np.uint8)
@@ -31,8 +31,9 @@ def dumps(content: Any) -> np.ndarray:
 def loads(message: np.ndarray) -> Any:
     """Returns the object in a message from dumps().
 
-    Its arrays view the message, and its CUDA tensors are on the current device.
-    Raises what unpickling raises. Messages must come from the job's own ranks, since a pickle can run any code.
+    The object's arrays are views of `message`, and its CUDA tensors are on the current device.
+
+    Unpickling errors propagate. Messages must come from the job's own ranks, since a pickle can run any code.
     """
     count = int(message[:8].view(np.int64)[0])
     table = message[: 8 * (3 + count)].view(np.int64)
@@ -56,7 +57,7 @@ def _aligned(offset: int) -> int:
     return -(-offset // _ALIGNMENT) * _ALIGNMENT
 
 
-def _pickled(content: Any) -> tuple[bytes, bool, list[np.ndarray]]:
+def _pickle_out_of_band(content: Any) -> tuple[bytes, bool, list[np.ndarray]]:
     """Returns the object's pickle, whether torch has pickled tensors into it, and the memory of the object's arrays."""
     buffers: list[pickle.PickleBuffer] = []
     if "torch" in sys.modules:

@@ -17,7 +17,7 @@ from ...base.threads import start_thread
 from ...errors import Error, Timeout
 from .communicator import Communicator
 
-_REQUEST, _REPLY = 0, 2  # tags of a message's size; the message has the next one
+_REQUEST_TAG, _REPLY_TAG = 0, 2  # tags of a message's size; the message has the next one
 _FOREVER = 1e8  # seconds
 
 
@@ -36,18 +36,18 @@ class Requester:
     peer: the only rank to talk to, or None for any.
     """
 
-    _send_tag, _receive_tag = _REQUEST, _REPLY
+    _send_tag, _receive_tag = _REQUEST_TAG, _REPLY_TAG
 
     def __init__(self, comm: Communicator, peer: int | None = None) -> None:
         self.sent_bytes = self.received_bytes = 0
         self._comm, self._peer = comm, peer
         self._pending_sends: dict[int, list[Any]] = {}
-        self._size = np.empty(1, np.int64)
-        self._size_receive: Any = None  # the posted receive of the next message's size, if any
+        self._size_buffer = np.empty(1, np.int64)
+        self._pending_size_recv: Any = None  # the posted receive of the next message's size, if any
         self._receive_timeout = _FOREVER
 
     def send(self, content: np.ndarray, to: int | None = None) -> None:
-        """Starts to send to a rank, the peer by default. `content` must not change any more."""
+        """Starts sending `content` to rank `to` (default: `peer`). `content` must not change afterwards."""
         rank = self._peer if to is None else to
         assert rank is not None
         size = np.array([content.size], np.int64)
@@ -67,17 +67,18 @@ class Requester:
                 work.wait()
 
     def next(self, timeout: float | None = None) -> Message | None:
-        """Returns the next message of the peer or of any rank, or None if none starts to arrive within `timeout`.
+        """Returns the next message, or None if none starts to arrive within `timeout`.
 
-        Without a timeout it waits for as long as the peer lives. Raises PeerFailed if it has died or left; for any
-        rank, if one has died or all have left.
+        The message comes from `peer`, or from any rank if `peer` is None. Without a timeout it waits for as long as the
+        sender lives. Raises PeerFailed if `peer` has died or left; with peer=None, if any rank has died or all have
+        left.
         """
         end = time.monotonic() + (_FOREVER if timeout is None else timeout)
         while self._await_size(end - time.monotonic()):
-            source, self._size_receive = self._size_receive.source, None
-            if not self._size[0]:
+            source, self._pending_size_recv = self._pending_size_recv.source, None
+            if not self._size_buffer[0]:
                 continue  # a heartbeat
-            content = np.empty(int(self._size[0]), np.uint8)
+            content = np.empty(int(self._size_buffer[0]), np.uint8)
             self._comm.recv(content, source, tag=self._receive_tag + 1, wait=False).wait()
             self.received_bytes += content.size
             return Message(source, content)
@@ -94,8 +95,8 @@ class Requester:
     def heartbeats(self) -> Iterator[None]:
         """Exchanges heartbeats with the peer while the block runs. Both ranks must enter the block.
 
-        This is for ranks of different nodes, whose death the core does not see; those of one node send nothing. A wait
-        for a peer that is silent for the communicator's timeout raises Timeout.
+        Heartbeats are needed only between nodes, where the C++ core does not see a rank's death. On a single node
+        nothing is sent. A wait for a peer that is silent for the communicator's timeout raises Timeout.
         """
         if not between_nodes(self._comm):
             yield
@@ -125,23 +126,23 @@ class Requester:
 
         Raises the receive's error if it failed.
         """
-        if self._size_receive is None:
-            self._size_receive = self._comm.recv(
-                self._size, self._peer, tag=self._receive_tag, wait=False, timeout=self._receive_timeout
+        if self._pending_size_recv is None:
+            self._pending_size_recv = self._comm.recv(
+                self._size_buffer, self._peer, tag=self._receive_tag, wait=False, timeout=self._receive_timeout
             )
         if seconds > 0:
             with suppress(Timeout):  # Only this wait has timed out. A timeout of the receive is raised below.
-                self._size_receive.wait(seconds)
-        if not self._size_receive.done():
+                self._pending_size_recv.wait(seconds)
+        if not self._pending_size_recv.done():
             return False
-        self._size_receive.wait()
+        self._pending_size_recv.wait()
         return True
 
 
 class Responder(Requester):
     """Receives requests from other ranks and sends replies, at once or later. It has Requester's methods."""
 
-    _send_tag, _receive_tag = _REPLY, _REQUEST
+    _send_tag, _receive_tag = _REPLY_TAG, _REQUEST_TAG
 
 
 def between_nodes(comm: Communicator) -> bool:

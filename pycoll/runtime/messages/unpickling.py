@@ -11,7 +11,7 @@ from typing import Any
 
 
 class DeviceUnpickler(pickle.Unpickler):
-    """Replaces the two functions through which torch's pickles place a tensor."""
+    """An unpickler that puts CUDA tensors on the current device, by replacing the two torch functions that pick it."""
 
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
@@ -27,7 +27,7 @@ def unpickle(pickled: bytes | memoryview, buffers: Iterable[Any] = ()) -> Any:
     return DeviceUnpickler(io.BytesIO(pickled), buffers=buffers).load()
 
 
-def _local(device: str) -> str:
+def _local_device(device: str) -> str:
     import torch
 
     if not device.startswith("cuda"):
@@ -39,16 +39,21 @@ def _load_storage(saved: bytes) -> Any:
     import torch
 
     def restore(storage: Any, device: str) -> Any:
-        return torch.serialization.default_restore_location(storage, _local(device))
+        return torch.serialization.default_restore_location(storage, _local_device(device))
 
     return torch.load(io.BytesIO(saved), map_location=restore, weights_only=False)
 
 
 def _rebuild_wrapper(rebuild: Callable[..., Any], *arguments: Any) -> Any:
-    """Rebuilds a wrapper such as DTensor on the local device. It has no storage, and records its device itself."""
+    """Rebuilds a tensor wrapper subclass, such as DTensor, on the local device.
+
+    A wrapper has no storage of its own, so its device is among the pickled `arguments`.
+    """
     import torch
 
-    return rebuild(*(torch.device(_local(str(each))) if isinstance(each, torch.device) else each for each in arguments))
+    return rebuild(
+        *(torch.device(_local_device(str(each))) if isinstance(each, torch.device) else each for each in arguments)
+    )
 
 
 __all__ = ["DeviceUnpickler", "unpickle"]

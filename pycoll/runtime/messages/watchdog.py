@@ -11,7 +11,7 @@ from ...errors import Error
 from .agreement import describe
 from .communicator import Communicator
 
-_PERIOD = 0.05  # seconds between two checks of the other ranks
+_CHECK_INTERVAL = 0.05  # seconds between two checks of the other ranks
 
 
 class Watchdog:
@@ -21,10 +21,10 @@ class Watchdog:
     hours without a timeout, and counts as failed only if its thread misses that allreduce for comm's timeout.
 
     Args:
-        comm: the ranks; the watchdog alone uses it, and closes it.
+        comm: the ranks. Only the watchdog may use this communicator, and it closes it.
         subject: the prefix of error messages, "mapreduce" for example.
-        repeat: ``repeat(work, undo, regroup)`` repeats a collective among the survivors of a loss. If it is given,
-            the survivors finish their work after a loss, and run() raises the loss only then.
+        repeat: a function like Recovery.run(), which repeats a collective among the survivors after a rank is lost. If
+            it is given, the survivors finish their work first, and only then does run() raise the loss's error.
     """
 
     def __init__(self, comm: Communicator, subject: str, repeat: Callable[..., object] | None = None) -> None:
@@ -52,12 +52,13 @@ class Watchdog:
     ) -> T:
         """Runs ``work()`` on this rank, and returns its result once all ranks have finished. Collective.
 
-        what: the work's name in messages. done: returns this rank's progress. report: called in a thread with the sum
-        of `done` over ranks, every 50 ms and at the end. stop: called in a thread once another rank has failed, for
-        work that cannot call check().
+        what: the work's name in messages.
+        done: returns this rank's progress as a count.
+        report: called on a background thread with the sum of `done` over ranks, every 50 ms and at the end.
+        stop: called on a background thread once another rank has failed, to end work that cannot call check().
 
-        Raises: what this rank's work or report raised; Error that names the rank, if another's did; PeerFailed or
-        Timeout.
+        An exception of this rank's `work` or `report` propagates. If they raised on another rank, this rank raises an
+        Error that names that rank. Raises PeerFailed or Timeout if a rank is lost.
         """
         self._loss = None
         ended = threading.Event()
@@ -72,11 +73,11 @@ class Watchdog:
             ends = 0  # After all have ended, they meet once more, since a report may have failed meanwhile.
             try:
                 while ends < 2:
-                    ended.wait(_PERIOD)
+                    ended.wait(_CHECK_INTERVAL)
                     if self._run_collective(add_up):
                         ends = 0
                     if state[1]:
-                        self._raise_first(what, failure)
+                        self._raise_first_error(what, failure)
                     ends += not state[0]
                     if report and ends < 2:
                         try:
@@ -113,7 +114,7 @@ class Watchdog:
             collective()
         return self._comm is not before
 
-    def _raise_first(self, what: str, failure: list[BaseException]) -> None:
+    def _raise_first_error(self, what: str, failure: list[BaseException]) -> None:
         """Raises on all ranks the error of the lowest rank that has failed."""
         own_error = describe(failure[0]) if failure else None
         for rank, text in enumerate(self._comm.allgather_object(own_error)):

@@ -11,10 +11,13 @@ from .units import duration, size
 
 
 def shares_of(sums: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the shares of the elapsed time spent on compute, waiting, wire and codec. They add up to 1.
+    """Returns the fractions of elapsed time spent on "compute", "waiting", "wire" and "codec". They add up to 1.
 
-    All CPU time of codecs counts, since background work may use the program's own core. Other time in operations counts
-    only while the program waited for them, and is divided in proportion to their phases.
+    "waiting" is the time until peers arrive, and "wire" the rest of the communication. These two count only while the
+    program was blocked, and split that time in proportion to the operations' phases. All CPU time of codecs counts,
+    since background work may use the program's own CPU core.
+
+    sums: a result of Journal.sums().
     """
     elapsed = max(sums["elapsed"], 1)
     codec = min(codec_time_of(sums) / elapsed, 1.0)
@@ -25,7 +28,7 @@ def shares_of(sums: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _exposed_codec_time(sums: Mapping[str, Any]) -> float:
-    """The part of the core's codec time for which the program has waited."""
+    """Estimates the nanoseconds of codec work in the C++ core during which the program was blocked on an operation."""
     return sums["codec_time"] * min(sums["exposed"] / max(sums["time"], 1), 1.0)
 
 

@@ -24,17 +24,19 @@ class _Connection:
 
 
 class Client:
-    """A client of many monitors, which keeps its connections until close(). by_port: use TCP also for monitors on this
-    machine, to present a certificate."""
+    """Sends requests to the monitors of many ranks, and keeps the connections until close().
+
+    by_port: use TCP instead of the Unix socket even for monitors on this machine, in order to present a certificate.
+    """
 
     def __init__(self, *, by_port: bool = False) -> None:
-        self._by_port = by_port
+        self._always_uses_tcp = by_port
         self.denial = ""  # the reason of the latest refusal by a secure monitor
         self._selector = selectors.DefaultSelector()
         self._connections: dict[str, list[_Connection]] = {}  # several while it is not known which address works
         self._round, self._deadline = 0, 0.0
         self._request: bytes | Mapping[str, bytes] = b""
-        self._awaited: set[str] = set()
+        self._awaited_monitors: set[str] = set()
         self._disconnected: set[str] = set()  # monitors whose connections this client has closed
         self._answers: dict[str, bytes] = {}
         self.answered = 0.0  # time.monotonic() of the last answer
@@ -44,8 +46,10 @@ class Client:
     ) -> dict[str, bytes]:
         """Sends a request to monitors, and returns the answers that arrived within `seconds`, by the monitors' names.
 
-        request: one for all, or one for each name. Many monitors are queried in batches, each with its own `seconds`,
-        and their connections are not kept.
+        request: the bytes for all monitors, or a mapping from each monitor's name to its request.
+
+        More than _MAX_CONCURRENT monitors are queried in batches. Each batch gets `seconds`, and its connections are
+        closed afterwards.
         """
         if len(addresses := list(addresses)) <= _MAX_CONCURRENT:
             return self._ask(addresses, request, seconds)
@@ -64,14 +68,14 @@ class Client:
 
     def _ask(self, addresses: list[Address], request: bytes | Mapping[str, bytes], seconds: float) -> dict[str, bytes]:
         self._round, self._request, self._deadline = self._round + 1, request, time.monotonic() + seconds
-        self._answers, self._awaited = {}, set()
+        self._answers, self._awaited_monitors = {}, set()
         for address in addresses:
             if not self._connections.get(address.name):
                 self._dial(address)
             for connection in list(self._connections[address.name]):
-                self._awaited.add(address.name)
+                self._awaited_monitors.add(address.name)
                 self._advance(connection, 0)
-        while self._awaited and (left := self._deadline - time.monotonic()) > 0:
+        while self._awaited_monitors and (left := self._deadline - time.monotonic()) > 0:
             for key, events in self._selector.select(left):
                 self._advance(key.data, events)
         return self._answers
@@ -100,7 +104,7 @@ class Client:
         self._connections[address.name] = []
         self._disconnected.discard(address.name)
         with suppress(OSError):
-            if not self._by_port:
+            if not self._always_uses_tcp:
                 self._connect(address.name, socket.AF_UNIX, address.path, LOCAL_KEY)
                 return
         for host in address.hosts:
@@ -121,7 +125,7 @@ class Client:
                 connection.trusted = True
                 for other in set(self._connections[connection.name]) - {connection}:
                     self._drop(other)
-            if connection.trusted and not connection.round and connection.name in self._awaited:
+            if connection.trusted and not connection.round and connection.name in self._awaited_monitors:
                 connection.round = self._round
                 request = self._request if isinstance(self._request, bytes) else self._request[connection.name]
                 connection.call.connection.send(request, max(self._deadline - time.monotonic(), 0.01))
@@ -135,7 +139,7 @@ class Client:
             return
         if connection.round == self._round:  # Otherwise it answers an earlier round.
             self._answers[connection.name], self.answered = answer, time.monotonic()
-            self._awaited.discard(connection.name)
+            self._awaited_monitors.discard(connection.name)
         connection.round = 0
 
     def _drop(self, connection: _Connection) -> None:
@@ -145,4 +149,4 @@ class Client:
             self._selector.unregister(connection.call.connection.socket)
             connection.call.connection.socket.close()
         if not candidates:
-            self._awaited.discard(connection.name)
+            self._awaited_monitors.discard(connection.name)

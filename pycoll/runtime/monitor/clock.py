@@ -1,6 +1,6 @@
-"""The clock of events, and the alignment of two hosts' clocks.
+"""The clock that timestamps events, and the measurement of the offset between two hosts' clocks.
 
-The other clock is read between sending a request and receiving the reply, which bounds its offset from both sides,
+The remote clock is read between sending a request and receiving the reply, which bounds its offset from both sides,
 however long each direction takes (Cristian's method). The tightest bounds of many exchanges are kept, which come from
 the fastest messages.
 """
@@ -49,7 +49,7 @@ def answer(connection: socket.socket) -> bool:
 
 
 def measure(connection: socket.socket) -> Sample:
-    """Measures the offset of the peer's clock. Raises OSError, also at the connection's timeout."""
+    """Measures the offset of the peer's clock. Raises OSError if the connection fails or times out."""
     rounds: list[tuple[int, int, int]] = []
     begin = now()
     while len(rounds) < _MIN_EXCHANGES or (len(rounds) < _MAX_EXCHANGES and now() - begin < _MAX_NANOSECONDS):
@@ -67,8 +67,12 @@ def measure(connection: socket.socket) -> Sample:
 
 
 class Alignment(NamedTuple):
-    """A piecewise linear map to another clock, given by its offsets at some moments. uncertainty: the largest; None if
-    it is not known."""
+    """A piecewise linear map from local times to the times of another clock, in nanoseconds.
+
+    moments: the local times at which the offset is known.
+    offsets: the other clock minus the local clock, at each of those times.
+    uncertainty: the largest uncertainty of an offset; None if it is not known.
+    """
 
     moments: Sequence[float]
     offsets: Sequence[float]
@@ -92,7 +96,10 @@ def align(samples: Sequence[Sample], begin: int, end: int) -> Alignment:
 
 
 def _extrapolate(samples: Sequence[Sample], at: int, direction: int) -> list[Sample]:
-    """Returns a sample extrapolated to the time `at`, if that lies beyond the last sample in `direction`; else none."""
+    """Returns a list with one sample extrapolated to the time `at`, or [] if `at` is not beyond the last sample.
+
+    direction: 1 if `samples` ascend in time, -1 if they descend.
+    """
     far, near = samples[0], samples[-1]
     if (at - near.at) * direction <= 0:
         return []

@@ -1,4 +1,4 @@
-"""Times what Python does for a codec outside the core's operations, such as PowerSGD's products."""
+"""Times codec work that runs in Python instead of the C++ core, such as PowerSGD's matrix products."""
 
 import functools
 import threading
@@ -12,13 +12,14 @@ from .group import traced_groups
 from .journal import journal
 
 Phase = Literal["encode", "decode"]
-_open = threading.local()
+_thread_state = threading.local()
 
 
 class CodecSpan:
-    """A context manager that counts its time as codec time. A nested one counts as a part of the outer one.
+    """A context manager that records the block's time as codec time. A nested span counts as part of the outer one.
 
-    comm: the communicator among whose events it is listed; the rank's metrics and timeline have it in any case.
+    comm: the communicator whose events() should list the span. The rank's metrics and timeline include the span even
+        without one.
     """
 
     #: The calling thread's processor time, set once the context has ended.
@@ -29,14 +30,14 @@ class CodecSpan:
         self._group = None if comm is None else traced_groups.get(comm)
 
     def __enter__(self) -> CodecSpan:
-        self._is_inner, _open.span = getattr(_open, "span", False), True
-        self._begin, self._processor = clock.now(), time.thread_time_ns()
+        self._is_nested, _thread_state.span = getattr(_thread_state, "span", False), True
+        self._begin, self._begin_cpu_time = clock.now(), time.thread_time_ns()
         return self
 
     def __exit__(self, *_: object) -> None:
-        processor = time.thread_time_ns() - self._processor
-        self.seconds, _open.span = processor / 1e9, self._is_inner
-        if not self._is_inner:
+        processor = time.thread_time_ns() - self._begin_cpu_time
+        self.seconds, _thread_state.span = processor / 1e9, self._is_nested
+        if not self._is_nested:
             group, thread = self._group.id if self._group else "", threading.get_ident()
             journal().add_span(Span(self._phase, self._codec, group, thread, self._begin, clock.now(), processor))
 

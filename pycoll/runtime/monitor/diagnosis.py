@@ -1,4 +1,7 @@
-"""Derives one verdict from the ranks' reports. No rule needs aligned clocks: they compare durations and counts."""
+"""Diagnoses a failed, hung or slow job from its ranks' reports, and returns one Verdict.
+
+The checks compare only durations and counts, so they need no synchronized clocks.
+"""
 
 from collections.abc import Sequence
 
@@ -21,7 +24,7 @@ def diagnose_live(reports: Sequence[Report], missed: Missed | None = None) -> Ve
 
 
 def diagnose_records(reports: Sequence[Report]) -> Verdict | None:
-    """Diagnoses flight records: returns what was wrong at their end, or else earlier."""
+    """Diagnoses a job from its flight records: returns the problem at the time of writing, or else an earlier one."""
     return (
         failure_of(reports, past=False)
         or stall_of(reports, "has left no record")

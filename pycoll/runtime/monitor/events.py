@@ -1,4 +1,7 @@
-"""NumPy layouts of the records in csrc/trace/. Times are nanoseconds of clock.now(); ranks are numbers in the job."""
+"""NumPy dtypes of the trace records in csrc/trace/, and functions that describe and convert those records.
+
+Times are nanoseconds of clock.now(). Ranks are job-wide member numbers, not ranks within one communicator.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -36,8 +39,12 @@ ALL_SUMS = (*SUMS, *SPAN_SUMS.values(), "elapsed", "saved_bytes")
 
 
 class Span(NamedTuple):
-    """An interval in which Python worked for a codec. group: a communicator's id, or "". processor: the thread's
-    processor time in nanoseconds."""
+    """An interval of codec work that ran in Python instead of the C++ core.
+
+    phase: "encode" or "decode".
+    group: the id of the communicator that the work was for, or "".
+    processor: the thread's CPU time in nanoseconds.
+    """
 
     phase: str
     codec: object
@@ -84,7 +91,7 @@ DTYPES = {
 
 
 def call_of(event: np.void) -> str:
-    """Returns an event's call as errors name it, such as "allreduce f32[8] sum"."""
+    """Returns an event's call in the form used in error messages, such as "allreduce f32[8] sum"."""
     return _core.describe_event(event.tobytes())
 
 

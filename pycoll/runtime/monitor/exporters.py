@@ -1,4 +1,4 @@
-"""Where metrics go: Prometheus, OpenTelemetry, TensorBoard. Names and labels follow NCCL's Inspector."""
+"""Exports metrics to Prometheus, OpenTelemetry and TensorBoard. Names and labels follow NCCL's Inspector."""
 
 import importlib
 import socket
@@ -47,9 +47,9 @@ METRICS = {
     "spilled_bytes": "Written to disk by the last MapReduce job because memory was full",
     "value": "Other values that the program has recorded",
 }
-_VALUES = ("accuracy", "loss", "residual_norm", "staleness", "server_queue_length", "spilled_bytes")
-_SPLIT_BY = {"phase_seconds_total": "phase", "waited_seconds_total": "peer", "silent_seconds": "peer"}
-_LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
+_VALUES_WITH_OWN_METRIC = ("accuracy", "loss", "residual_norm", "staleness", "server_queue_length", "spilled_bytes")
+_EXTRA_LABEL_BY_METRIC = {"phase_seconds_total": "phase", "waited_seconds_total": "peer", "silent_seconds": "peer"}
+_COLLECTIVE_LABELS = ("comm", "collective", "size", "algo", "codec", "transport")
 
 
 def samples_of(rank_journal: Journal) -> dict[str, list[tuple[dict[str, str], float]]]:
@@ -68,19 +68,19 @@ def samples_of(rank_journal: Journal) -> dict[str, list[tuple[dict[str, str], fl
             add(metric, metrics[key])
         for series in metrics["collectives"]:
             if (value := series.get(key.removeprefix("collective_"))) is not None:
-                add(metric, value, **{label: series[label] for label in _LABELS})
-    for metric, label in _SPLIT_BY.items():
+                add(metric, value, **{label: series[label] for label in _COLLECTIVE_LABELS})
+    for metric, label in _EXTRA_LABEL_BY_METRIC.items():
         for label_value, seconds in metrics[metric.removesuffix("_total")].items():
             add(metric, seconds, **{label: label_value})
     for name, value in metrics["values"].items():
-        if name in _VALUES:
+        if name in _VALUES_WITH_OWN_METRIC:
             add(name, value)
         else:
             add("value", value, name=name)
     return found
 
 
-def _library(module: str, package: str) -> Any:
+def _import_optional(module: str, package: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError:
@@ -88,13 +88,15 @@ def _library(module: str, package: str) -> Any:
 
 
 class Prometheus:
-    """This rank's metrics as a collector of prometheus_client. PYCOLL_METRICS=:9500 makes one, and serves it.
+    """A prometheus_client collector of this rank's metrics. PYCOLL_METRICS=:9500 creates one and serves it over HTTP.
 
-    registry: the registry to register with, by default the library's. Raises ImportError without the library.
+    registry: the registry to register with, by default prometheus_client's global one.
+
+    Raises ImportError if prometheus-client is not installed.
     """
 
     def __init__(self, registry: Any = None) -> None:
-        self._client, self._journal = _library("prometheus_client", "prometheus-client"), journal()
+        self._client, self._journal = _import_optional("prometheus_client", "prometheus-client"), journal()
         (self._client.REGISTRY if registry is None else registry).register(self)
 
     def collect(self) -> Iterator[Any]:
@@ -108,9 +110,13 @@ class Prometheus:
 
 
 def serve_prometheus(host: str, port: int, key: Key | None = None) -> Any:
-    """Starts an HTTP server of the metrics in a thread, and returns it. key: a secure job's, for HTTPS with
-    certificates. Raises OSError."""
-    client = _library("prometheus_client", "prometheus-client")
+    """Starts an HTTP server for the metrics on a background thread, and returns the server.
+
+    key: the key of a secure job, to serve HTTPS with certificates.
+
+    Raises OSError if the address cannot be bound.
+    """
+    client = _import_optional("prometheus_client", "prometheus-client")
     registry = client.CollectorRegistry()
     Prometheus(registry)
     if key:
@@ -120,41 +126,51 @@ def serve_prometheus(host: str, port: int, key: Key | None = None) -> Any:
 
 
 class OpenTelemetry:
-    """This rank's metrics as observable instruments, with Prometheus' names. A program that has imported the metrics of
-    OpenTelemetry's SDK before its first communicator gets one on the global provider automatically.
+    """Exports this rank's metrics as OpenTelemetry observable instruments, under the same names as for Prometheus.
 
-    meter_provider: by default the global provider. Raises ImportError without opentelemetry-api.
+    One is created automatically on the global provider if the program imports opentelemetry.sdk.metrics before it
+    creates its first communicator.
+
+    meter_provider: by default the global provider.
+
+    Raises ImportError if opentelemetry-api is not installed.
     """
 
     def __init__(self, meter_provider: Any = None) -> None:
-        self._api, self._journal = _library("opentelemetry.metrics", "opentelemetry-api"), journal()
-        self._unread: dict[str, Any] = {}
+        self._api, self._journal = _import_optional("opentelemetry.metrics", "opentelemetry-api"), journal()
+        self._unread_samples: dict[str, Any] = {}
         meter = self._api.get_meter("pycoll", meter_provider=meter_provider)
         for name, text in METRICS.items():
             make = meter.create_observable_counter if name.endswith("_total") else meter.create_observable_gauge
             make(f"pycoll_{name}", [partial(self._observe, name)], description=text)
 
     def _observe(self, name: str, _options: Any) -> list[Any]:
-        if name not in self._unread:  # a new collection has begun
+        if name not in self._unread_samples:  # a new collection has begun
             samples = samples_of(self._journal)
-            self._unread = {each: samples.get(each, []) for each in METRICS}
-        return [self._api.Observation(value, labels) for labels, value in self._unread.pop(name)]
+            self._unread_samples = {each: samples.get(each, []) for each in METRICS}
+        return [self._api.Observation(value, labels) for labels, value in self._unread_samples.pop(name)]
 
 
 class TensorBoard:
     """Writes this rank's metrics as scalars "pycoll/...", after every `every` steps and at write().
 
-    writer: a SummaryWriter, or anything with its add_scalar(); the caller keeps ownership. Raises InvalidArgument.
+    writer: a SummaryWriter, or any object with the same add_scalar(). The caller must close it.
+
+    Raises InvalidArgument if `writer` has no add_scalar(), or `every` is not a positive integer.
     """
 
     def __init__(self, writer: Any, every: int = 10) -> None:
         if not callable(getattr(writer, "add_scalar", None)):
             raise InvalidArgument(f"TensorBoard: got {writer!r}, wanted a SummaryWriter")
-        self._writer, self._every, self._journal = writer, check_whole("TensorBoard", "every", every, 1), journal()
+        self._writer, self._step_interval, self._journal = (
+            writer,
+            check_whole("TensorBoard", "every", every, 1),
+            journal(),
+        )
         self._journal.after_step.append(self._after_step)
 
     def _after_step(self) -> None:
-        if self._journal.steps % self._every == 0:
+        if self._journal.steps % self._step_interval == 0:
             self.write()
 
     def write(self, step: int | None = None) -> None:

@@ -22,14 +22,19 @@ def is_current(report: Report, group: GroupReport) -> bool:
 
 
 def _is_relevant(report: Report, group: GroupReport) -> bool:
-    """Whether a failure matters for the verdict. A mismatch that the program has caught matters only while it is
-    recent."""
+    """Whether the communicator's last failure should count in the diagnosis.
+
+    A mismatch that the program has caught counts only while it is recent.
+    """
     caught = not group.failure.fatal and not report.error
     return report.now - group.failure.at < NEWS if caught else is_current(report, group)
 
 
 def failure_of(reports: Sequence[Report], past: bool) -> Verdict | None:
-    """Returns a verdict on the failures in the reports, or None. past: include those that ranks recovered from."""
+    """Returns a verdict on the failures in the reports, or None.
+
+    past: also consider old failures that the ranks have recovered from.
+    """
     failed = [(r, g) for r in reports for g in r.groups if g.failure.at and (past or _is_relevant(r, g))]
     failed.sort(key=lambda each: each[0].now - each[1].failure.at)
     ended = {report.rank: report for report in reports if report.error}

@@ -1,7 +1,7 @@
 """Flight records: one file per rank with its last events, in the format of torch's flight recorder, version 2.10.
 
-The pickle has what torch's fr_trace reads, and under "pycoll" the rank's whole report. The report's first line has the
-version of that part, and from version 2 on a checksum.
+The file is a pickle with the fields that torch's fr_trace reads, and the rank's packed Report under the key "pycoll".
+The first line of the packed Report has pycoll's own format version, and from version 2 on a checksum.
 """
 
 import os
@@ -28,8 +28,13 @@ MOST_BYTES = 256 << 20  # of a file that is read; a communicator takes up to abo
 EVENTS = 1024  # per communicator
 FEW_EVENTS = 16  # per communicator, after a loss that the rank has survived
 _BLOCK = 256  # torch's entries start after a multiple of this, so that all ranks start alike even if some are ahead.
-_KEPT_JOBS = 20  # whose records stay in the user's cache
-_NAMES = {"allreduce": "all_reduce", "allgather": "all_gather", "alltoall": "all_to_all", "nothing": "barrier"}
+_MAX_CACHED_JOBS = 20  # whose records stay in the user's cache
+_TORCH_OPERATION_NAMES = {
+    "allreduce": "all_reduce",
+    "allgather": "all_gather",
+    "alltoall": "all_to_all",
+    "nothing": "barrier",
+}
 
 
 def cache() -> Path:
@@ -46,21 +51,27 @@ def cached_jobs() -> list[Path]:
 
 
 def write(report: Report, folder: Path | None, prefix: str) -> Path:
-    """Writes a flight record atomically, and returns its path. prefix: put before operations' names. Raises OSError."""
+    """Writes a flight record atomically, and returns its path. Raises OSError if it cannot be written.
+
+    folder: None selects the job's folder in the user's cache.
+    prefix: the backend name in each entry's "profiling_name", as in "<prefix>:all_reduce".
+    """
     if folder is None:
         folder = cache() / f"job-{report.job}"
         with suppress(OSError):  # other ranks do the same
-            for old in cached_jobs()[:-_KEPT_JOBS] if not folder.exists() else ():
+            for old in cached_jobs()[:-_MAX_CACHED_JOBS] if not folder.exists() else ():
                 shutil.rmtree(old)
     file = folder / f"rank_{report.rank}"
     with replacing(file) as draft:
-        draft.write_bytes(pickle.dumps(_dump(report, prefix), 4))
+        draft.write_bytes(pickle.dumps(_record_dict(report, prefix), 4))
     return file
 
 
 def read(path: Path) -> Report:
-    """Reads a flight record, without running anything in it. Raises OSError, and InvalidArgument unless it is a
-    complete record of a version that this release knows."""
+    """Reads a flight record without unpickling it, so that no code in the file can run.
+
+    Raises OSError if the file cannot be read, and InvalidArgument unless it is a complete record of a known version.
+    """
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size > MOST_BYTES:
@@ -86,8 +97,10 @@ def read(path: Path) -> Report:
 
 
 def _packed_report(data: bytes) -> bytes:
-    """Extracts the report, the only bytes object in a record's pickle. The pickle is not loaded, because one wrong byte
-    can make an unpickler allocate gigabytes."""
+    """Extracts the packed Report, which is the only bytes object in a flight record's pickle.
+
+    The pickle is scanned instead of loaded, because one wrong byte can make an unpickler allocate gigabytes.
+    """
     found = None
     try:
         for opcode, argument, _ in pickletools.genops(data):
@@ -110,21 +123,21 @@ def _header_fields(packed: bytes) -> dict[str, Any]:
     return fields
 
 
-def _dump(report: Report, prefix: str) -> dict[str, Any]:
+def _record_dict(report: Report, prefix: str) -> dict[str, Any]:
     groups = [group for group in report.groups if group.rank == report.rank]
-    entries = [entry for group in groups for entry in _entries(report, group, prefix)]
+    entries = [entry for group in groups for entry in _torch_entries(report, group, prefix)]
     entries.sort(key=lambda entry: entry["time_discovered_started_ns"])
     first = sum(group.begun for group in groups) - len(entries)
     return {
         "version": "2.10",
         "pg_config": {group.id: {"name": group.id, "desc": "pycoll", "ranks": str(group.members)} for group in groups},
-        "pg_status": {group.id: _status(group) for group in groups},
+        "pg_status": {group.id: _pg_status(group) for group in groups},
         "entries": [entry | {"record_id": first + i} for i, entry in enumerate(entries)],
         "pycoll": report.pack(version=VERSION, crc32=zlib.crc32(report.pack())),
     }
 
 
-def _status(group: GroupReport) -> dict[str, int]:
+def _pg_status(group: GroupReport) -> dict[str, int]:
     events = np.concatenate([group.events[group.events["outcome"] == FAILED], group.under_way])
     unfinished = max(int(np.count_nonzero(events["kind"] < SEND)), group.failure.fatal)
     return {
@@ -134,7 +147,7 @@ def _status(group: GroupReport) -> dict[str, int]:
     }
 
 
-def _entries(report: Report, group: GroupReport, prefix: str) -> list[dict[str, Any]]:
+def _torch_entries(report: Report, group: GroupReport, prefix: str) -> list[dict[str, Any]]:
     def wall(seconds: float | None) -> int | None:
         return None if seconds is None else int(seconds * 1e9) + report.wall - report.now
 
@@ -150,7 +163,7 @@ def _entries(report: Report, group: GroupReport, prefix: str) -> list[dict[str, 
                 "collective_seq_id": event["sequence"],
                 "p2p_seq_id": 0,
                 "is_p2p": False,
-                "profiling_name": f"{prefix}:{_NAMES.get(event['operation'], event['operation'])}",
+                "profiling_name": f"{prefix}:{_TORCH_OPERATION_NAMES.get(event['operation'], event['operation'])}",
                 "input_sizes": [[inputs]],
                 "output_sizes": [[outputs]],
                 "input_dtypes": dtypes,

@@ -13,7 +13,7 @@ from .events import EVENT, SEND, SERIES, SUMS, TRANSFER
 from .report import Failure, GroupReport
 
 ALL = 1 << 62  # a count that selects all of a ring's records
-_SERIES = struct.Struct(f"<{SERIES.itemsize - 8 * len(SUMS)}x{len(SUMS)}q")
+_SERIES_SUMS_STRUCT = struct.Struct(f"<{SERIES.itemsize - 8 * len(SUMS)}x{len(SUMS)}q")
 
 
 @dataclass(eq=False)
@@ -32,8 +32,8 @@ class TracedGroup:
     _kept: tuple[bytearray, bytearray] = field(default_factory=lambda: (bytearray(), bytearray()))
 
     def report(self, most: int = ALL) -> GroupReport:
-        """Returns a report with the last `most` events of the ring."""
-        return self._report(self.trace.events(0, most)[0], self.trace.transfers(0, min(8 * most, ALL))[0])
+        """Returns a report with the last `most` events in the trace's ring buffer."""
+        return self._make_report(self.trace.events(0, most)[0], self.trace.transfers(0, min(8 * most, ALL))[0])
 
     def drain(self, keep: bool) -> GroupReport:
         """Returns a report with the events since the last call. keep: also store them for history()."""
@@ -43,15 +43,15 @@ class TracedGroup:
         if keep:
             self._kept[0].extend(events)
             self._kept[1].extend(transfers)
-        return self._report(events, transfers)
+        return self._make_report(events, transfers)
 
     def history(self) -> GroupReport:
         """Returns a report with all events that drain() has stored."""
-        report = self._report(*map(bytes, self._kept))
+        report = self._make_report(*map(bytes, self._kept))
         report.dropped = self._next[0] - len(report.events)
         return report
 
-    def _report(self, events: bytes, transfers: bytes) -> GroupReport:
+    def _make_report(self, events: bytes, transfers: bytes) -> GroupReport:
         state = self.trace.state()  # read after the events, so that it has their codecs
         state.update(failure=Failure(*state["failure"]), under_way=np.frombuffer(state["under_way"], EVENT))
         state.update(events=np.frombuffer(events, EVENT), transfers=np.frombuffer(transfers, TRANSFER))
@@ -63,7 +63,7 @@ class TracedGroup:
         return int(events["wire_bytes"][events["kind"] < SEND][-1:].sum())
 
     def series(self) -> np.ndarray:
-        """Returns the totals of the operations, as an array of dtype SERIES."""
+        """Returns the running totals of operations, one SERIES row for each kind, algorithm, codec and size class."""
         return np.frombuffer(self.trace.totals()[0], SERIES)
 
     def hide_waits(self) -> None:
@@ -71,12 +71,15 @@ class TracedGroup:
         self._exposed = int(self.series()["exposed"].sum())
 
     def add_to(self, sums: Counter[str], waited_for: Counter[int]) -> None:
-        """Adds this communicator's totals to the counters: all of SUMS, the bytes that lossless compression saved, and
-        the nanoseconds spent waiting for each rank to arrive."""
+        """Adds this communicator's running totals to the two counters.
+
+        sums: gets each total named in SUMS, and "saved_bytes", the bytes that lossless compression saved.
+        waited_for: gets, by rank, the nanoseconds spent waiting for that rank to arrive.
+        """
         if self.compression:
             sums["saved_bytes"] += self.compression.saved_bytes
         series, waited = self.trace.totals()
-        for name, column in zip(SUMS, zip(*_SERIES.iter_unpack(series), strict=True), strict=False):
+        for name, column in zip(SUMS, zip(*_SERIES_SUMS_STRUCT.iter_unpack(series), strict=True), strict=False):
             sums[name] += self._exposed if name == "exposed" and self._exposed is not None else sum(column)
         for rank, spent in enumerate(memoryview(waited).cast("q")):
             if spent:

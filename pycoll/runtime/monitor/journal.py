@@ -24,11 +24,16 @@ _KEPT_CLOSED_GROUPS = 8  # communicators whose events are kept after their end
 _KEPT_STEPS = 100_000  # whose ends are kept
 _HISTORY_BYTES = 32 << 20  # of events, for a timeline
 _KEPT_SPANS, _SPAN_BYTES = 4000, 256  # the spans kept without a timeline, and the approximate size of one
-_LIBRARIES = (f"{Path(__file__).parents[2]}/", sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
+_LIBRARY_PATH_PREFIXES = (
+    f"{Path(__file__).parents[2]}/",
+    sysconfig.get_path("stdlib"),
+    sysconfig.get_path("purelib"),
+    "<frozen",
+)
 
 
 class Journal:
-    """One rank's record of its communicators' traces, its steps and its values. It is thread-safe."""
+    """One rank's communicator traces, training steps and user-recorded values. It is thread-safe."""
 
     def __init__(self) -> None:
         self.job, self.rank, self.size, self.generation = "", 0, 0, 0
@@ -48,12 +53,12 @@ class Journal:
         self._thread = threading.main_thread().ident or 0
         self._lock = threading.RLock()
         self._history_bytes_left = _HISTORY_BYTES
-        self._past: list[GroupReport] = []  # history of groups that are forgotten
+        self._closed_group_reports: list[GroupReport] = []  # history of groups that are forgotten
         self._sums = Counter(dict.fromkeys(ALL_SUMS, 0))  # of the forgotten groups, and of all spans
-        self._waited_for = Counter[int]()
-        self._wire = 0
+        self._wait_time_by_rank = Counter[int]()
+        self._max_wire_nanoseconds = 0
         self._spans = deque[Span](maxlen=_KEPT_SPANS)
-        self._past_spans: list[Span] = []
+        self._history_spans: list[Span] = []
 
     def add(self, group: TracedGroup, job: str) -> None:
         """Adds a communicator's trace. The journal's job id and rank are those of the largest communicator."""
@@ -65,8 +70,10 @@ class Journal:
             if forgotten := [each for each in self.groups if each.trace.closed][:-_KEPT_CLOSED_GROUPS]:
                 self.drain()
             for each in forgotten:
-                each.add_to(self._sums, self._waited_for)
-                self._past += [each.history()] if self.keeps_history and self._history_bytes_left > 0 else []
+                each.add_to(self._sums, self._wait_time_by_rank)
+                self._closed_group_reports += (
+                    [each.history()] if self.keeps_history and self._history_bytes_left > 0 else []
+                )
             self.groups = [*(each for each in self.groups if each not in forgotten), group]
 
     def add_span(self, span: Span) -> None:
@@ -77,11 +84,11 @@ class Journal:
             self._sums[SPAN_SUMS[span.phase]] += span.processor
             self._spans.append(span)
             if self.keeps_history and self._history_bytes_left > 0:
-                self._past_spans.append(span)
+                self._history_spans.append(span)
                 self._history_bytes_left -= _SPAN_BYTES
 
     def spans(self) -> list[Span]:
-        """Returns the most recent spans."""
+        """Returns the most recent codec spans, which are intervals of codec work in Python."""
         with self._lock:
             return list(self._spans)
 
@@ -95,27 +102,32 @@ class Journal:
             call()
 
     def sums(self) -> dict[str, Any]:
-        """Returns the totals: SUMS over all communicators, SPAN_SUMS, the nanoseconds `elapsed` since the first
-        communicator, and `waited_for`, a list of (rank, nanoseconds)."""
+        """Returns this rank's running totals over all its communicators.
+
+        The keys are the names in SUMS, the values of SPAN_SUMS, "saved_bytes", "elapsed" (nanoseconds since the first
+        communicator was created), and "waited_for" (a list of (rank, nanoseconds spent waiting for it)).
+        """
         with self._lock:
-            sums, waited_for = self._sums.copy(), self._waited_for.copy()
+            sums, waited_for = self._sums.copy(), self._wait_time_by_rank.copy()
             for group in self.groups:
                 group.add_to(sums, waited_for)
         return {**sums, "elapsed": clock.now() - self.began, "waited_for": list(waited_for.items())}
 
     def rising_wire(self, nanoseconds: int) -> int:
-        """Returns the highest wire time passed so far, so that the exported counter never decreases.
+        """Returns the largest `nanoseconds` given so far, so that the exported counter of wire time never decreases.
 
         The raw value can decrease, since it is a difference of sums that are not updated together.
         """
         with self._lock:
-            self._wire = max(self._wire, nanoseconds)
-            return self._wire
+            self._max_wire_nanoseconds = max(self._max_wire_nanoseconds, nanoseconds)
+            return self._max_wire_nanoseconds
 
     @property
     def drains(self) -> bool:
-        """Whether a timeline or the debug log needs every event, so that drain() must be called before the rings are
-        full."""
+        """Whether a timeline or the debug log needs every event.
+
+        If so, drain() must be called before the traces' ring buffers overflow.
+        """
         return self.keeps_history or log.level == logging.DEBUG
 
     def drain(self) -> None:
@@ -129,15 +141,15 @@ class Journal:
 
     def report(self, most: int = ALL) -> Report:
         """Returns a report with at most `most` events of each communicator."""
-        return self._report([group.report(most) for group in self.groups], RECENT_STEPS + 1)
+        return self._make_report([group.report(most) for group in self.groups], RECENT_STEPS + 1)
 
     def history(self) -> Report:
-        """Returns a report with all available events: those that were kept, or else those in the rings."""
+        """Returns a report with all events stored for a timeline, or else with the events in the ring buffers."""
         with self._lock:
             self.drain()
             groups = [group.history() if self.keeps_history else group.report() for group in self.groups]
-            spans = list(self._past_spans if self.keeps_history else self._spans)
-        report = self._report([*self._past, *groups], ALL)
+            spans = list(self._history_spans if self.keeps_history else self._spans)
+        report = self._make_report([*self._closed_group_reports, *groups], ALL)
         report.clock, report.ranges = clock.identity(), [*self.ranges, *map(self._range_of, spans)]
         return report
 
@@ -145,7 +157,7 @@ class Journal:
         row = PROGRAM if span.thread == self._thread else f"thread {span.thread}"
         return [span.phase, "codec", row, span.begin, span.end, {"codec": span.codec_name}]
 
-    def _report(self, groups: list[GroupReport], steps: int) -> Report:
+    def _make_report(self, groups: list[GroupReport], steps: int) -> Report:
         ends = self.step_ends
         last = list(ends) if steps >= len(ends) else [ends[i] for i in range(-steps, 0)]
         origin = self.job, self.rank, socket.gethostname(), os.getpid(), self.generation
@@ -155,7 +167,7 @@ class Journal:
     def _program_location(self) -> str:
         """Returns "file:line" of the innermost frame of the rank's thread outside libraries; "" if there is none."""
         frame = sys._current_frames().get(self._thread)
-        while frame and frame.f_code.co_filename.startswith(_LIBRARIES):
+        while frame and frame.f_code.co_filename.startswith(_LIBRARY_PATH_PREFIXES):
             frame = frame.f_back
         return f"{frame.f_code.co_filename.rpartition('/')[2]}:{frame.f_lineno}" if frame else ""
 
@@ -167,32 +179,32 @@ def _log(group: GroupReport) -> None:
         log.debug("%s: %s in %.0f µs on %s", describe(event), fields["outcome"], took, group.id, extra=more)
 
 
-_threads = threading.local()
-_process = Journal()
+_thread_state = threading.local()
+_process_journal = Journal()
 
 
 def journal() -> Journal:
     """Returns the journal of the calling rank."""
-    return getattr(_threads, "journal", _process)
+    return getattr(_thread_state, "journal", _process_journal)
 
 
 def is_thread() -> bool:
     """Whether the calling rank is a thread, as in pycoll.loopback, and not a whole process."""
-    return hasattr(_threads, "journal")
+    return hasattr(_thread_state, "journal")
 
 
 def begin_thread() -> None:
     """Makes the calling thread a rank, with a journal of its own."""
-    _threads.journal = Journal()
-    _threads.journal._thread = threading.get_ident()
+    _thread_state.journal = Journal()
+    _thread_state.journal._thread = threading.get_ident()
 
 
-def _forget() -> None:
-    global _process
-    _process = Journal()
+def _reset_after_fork() -> None:
+    global _process_journal
+    _process_journal = Journal()
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 def record(**values: Any) -> None:

@@ -41,8 +41,8 @@ def metrics_of(journal: Journal) -> dict[str, Any]:
         "silences": sum(each.number for each in silences),
         "queue_length": sum(state["queued"] for state in states),
         "dropped_events": sum(state["dropped"] for state in states),
-        "values": _system_metrics(journal) | journal.values,
-        "collectives": [series for group in journal.groups for series in _series(group)],
+        "values": _residual_and_server_metrics(journal) | journal.values,
+        "collectives": [series for group in journal.groups for series in _collective_metrics(group)],
     }
 
 
@@ -56,13 +56,16 @@ def difference(later: Mapping[str, Any], earlier: Mapping[str, Any]) -> dict[str
 
 
 def phases_of(sums: Mapping[str, Any]) -> dict[str, int]:
-    """Returns the nanoseconds of each phase, including the spans. "wire" is the operations' time in no other phase."""
+    """Returns the nanoseconds spent in each phase of operations, including codec work in Python.
+
+    "wire" is the time in operations that belongs to no other phase.
+    """
     phases = {phase: sums[phase] for phase in PHASES}
     phases["wire"] = max(sums["time"] - sum(phases.values()), 0)
     return phases | {phase: phases[phase] + sums[name] for phase, name in SPAN_SUMS.items()}
 
 
-def _series(group: TracedGroup) -> Iterator[dict[str, Any]]:
+def _collective_metrics(group: TracedGroup) -> Iterator[dict[str, Any]]:
     rows, codecs = group.series(), group.trace.state()["codecs"]
     for row in rows[rows["calls"] > 0]:
         collective, nanoseconds = _core.KINDS[row["kind"]], max(int(row["time"]), 1)
@@ -80,7 +83,7 @@ def _series(group: TracedGroup) -> Iterator[dict[str, Any]]:
         }
 
 
-def _system_metrics(journal: Journal) -> dict[str, float]:
+def _residual_and_server_metrics(journal: Journal) -> dict[str, float]:
     all_stats = []
     with suppress(RuntimeError, AttributeError):  # The program may be creating or rebuilding one right now.
         all_stats = [system.stats() for system in list(journal.systems)]

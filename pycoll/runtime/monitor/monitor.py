@@ -24,7 +24,7 @@ from ..control.sockets import bind_each, bind_local
 from ..security.key import Key
 from . import clock
 
-_PREFIX = "pycoll-monitor-"
+_SOCKET_NAME_PREFIX = "pycoll-monitor-"
 #: The key of the Unix socket, which admits callers by their user.
 LOCAL_KEY = Key("", "given", encrypts=False)
 _SHARED_PORT_MARK = "m"  # begins the name of a monitor that is behind a shared port; others are hexadecimal
@@ -33,8 +33,10 @@ _SHARED_PORT_MARK = "m"  # begins the name of a monitor that is behind a shared 
 class Address(NamedTuple):
     """The address of a monitor.
 
-    name: the name of its Unix socket. token: a random value, not secret, from which its TCP port's key is derived.
-    access: the key shared by all monitors of the job, with the caller's own guard if it has one.
+    name: the name of its Unix socket.
+    token: a random value, not secret, from which its TCP port's key is derived.
+    access: the key shared by all monitors of the job. In a secure job it also carries the calling process's Guard,
+        which holds its certificate.
     """
 
     name: str
@@ -45,11 +47,11 @@ class Address(NamedTuple):
 
     @property
     def path(self) -> str:
-        return f"\0{_PREFIX}{self.name}"
+        return f"\0{_SOCKET_NAME_PREFIX}{self.name}"
 
     @property
     def inner(self) -> str:
-        """The name of its listener, if its port is a shared one."""
+        """The name that selects this monitor among the listeners behind a shared port, or "" if it has its own port."""
         return self.name[:8] if self.name.startswith(_SHARED_PORT_MARK) else ""
 
     @property
@@ -66,7 +68,7 @@ def access_key(job_key: Key) -> Key:
 def on_this_machine() -> list[Address]:
     """Returns all monitors on this machine, of any user."""
     with suppress(OSError):
-        names = re.findall(rf"@{_PREFIX}(\w+)", Path("/proc/net/unix").read_text(errors="replace"))
+        names = re.findall(rf"@{_SOCKET_NAME_PREFIX}(\w+)", Path("/proc/net/unix").read_text(errors="replace"))
         return [Address(name, [], 0, "") for name in dict.fromkeys(names)]
     return []
 
@@ -74,8 +76,11 @@ def on_this_machine() -> list[Address]:
 class Monitor:
     """The server that answers queries about this rank.
 
-    answer: returns the reply, given a request's name and body and whether the caller is on this machine. bound: the
-    addresses that the port binds, or the shared port. Raises OSError and TransportError if the system refuses.
+    answer: returns the reply, given a request's name and body and whether the caller is on this machine.
+    hosts: the addresses at which other machines reach this monitor.
+    bound: the addresses that the TCP port binds, or the SharedPort to listen behind.
+
+    Raises OSError or TransportError if its sockets or its thread cannot be created.
     """
 
     def __init__(
@@ -83,14 +88,14 @@ class Monitor:
     ) -> None:
         self._answer = answer
         name, token = secrets.token_hex(8), secrets.token_hex(16)
-        self._port: socket.socket | Inner  # Nobody listens there before open_port().
+        self._tcp_endpoint: socket.socket | Inner  # Nobody listens there before open_port().
         self._extra_sockets: list[socket.socket] = []
         if isinstance(bound, SharedPort):
             self.address = Address(_SHARED_PORT_MARK + name, bound.hosts, bound.port, token)
-            self._port = bound.inner(self.address.inner)
+            self._tcp_endpoint = bound.inner(self.address.inner)
         else:
-            self._port, *self._extra_sockets = bind_each([bound] if isinstance(bound, str) else bound)
-            self.address = Address(name, hosts, self._port.getsockname()[1], token)
+            self._tcp_endpoint, *self._extra_sockets = bind_each([bound] if isinstance(bound, str) else bound)
+            self.address = Address(name, hosts, self._tcp_endpoint.getsockname()[1], token)
         self._remote: Listener | None = None
         self._requests: queue.SimpleQueue[tuple[Connection, str, bytes]] = queue.SimpleQueue()
         start_thread("pycoll monitor", self._serve)
@@ -107,12 +112,15 @@ class Monitor:
         else:
             with suppress(OSError):
                 self._remote = Listener(
-                    self._port, "monitor", self.address.key, self._enqueue, also=self._extra_sockets
+                    self._tcp_endpoint, "monitor", self.address.key, self._enqueue, also=self._extra_sockets
                 )
 
     def abandon(self) -> None:
         """Closes the sockets in a forked child, which would otherwise keep the port."""
-        for each in (self._port.socket if isinstance(self._port, Inner) else self._port, *self._extra_sockets):
+        for each in (
+            self._tcp_endpoint.socket if isinstance(self._tcp_endpoint, Inner) else self._tcp_endpoint,
+            *self._extra_sockets,
+        ):
             each.close()
 
     def _enqueue(self, caller: Connection, request: str, body: bytes) -> None:
@@ -153,8 +161,10 @@ class Monitor:
 
 
 def _handle_security_request(caller: Any, request: str, body: bytes) -> None:
-    """Handles the requests "evict" and "revocations". Raises ValueError, also for a caller without a certificate, as at
-    the Unix socket."""
+    """Handles the requests "evict" (remove a party from the job) and "revocations" (a certificate revocation list).
+
+    Raises ValueError if the caller has no certificate, as on the Unix socket, or if the request is invalid.
+    """
     if not (guard := caller.key.guard):
         raise ValueError(f"{request!r} needs a certificate")
     if request == "revocations":  # The guard's thread passes the list on, and would wait here for other monitors.

@@ -37,7 +37,7 @@ from .monitor import Address, Monitor, access_key
 from .report import Report
 from .silences import SilenceLog, latest_silences, still_silent
 
-_LOOK_EVENTS = 512  # per communicator, at most, in the reply to a "look" request
+_MAX_EVENTS_PER_LOOK = 512  # per communicator, at most, in the reply to a "look" request
 _DRAIN_SECONDS = 0.05  # between two drains of the rings
 _RECORD_DELAY = 0.3  # seconds from a failure to its record: survivors must recover first
 # A large job gets more seconds for each rank, up to a limit, since it takes longer to recover.
@@ -52,8 +52,8 @@ _RECORDS_REQUESTED = 32  # ranks that a failing rank asks to write their records
 _RECORDS_REQUESTED_IF_ALL_FAIL = 2  # The number of ranks that each one asks in a larger job whose ranks all fail.
 _SAMPLERS_PER_CLOCK = 2  # ranks of a large job that compare each clock with the reference
 _CLOCK_SAMPLE_RATE = 200  # per second, at most, when all ranks sample the reference at once
-_METRICS_PORTS = 256  # that a joining rank tries for its metrics
-_SIGNAL, _SILENCE = b"s", b"q"  # csrc/trace/alarm.h
+_METRICS_PORTS_TO_TRY = 256  # that a joining rank tries for its metrics
+_SIGUSR1_ALARM, _SILENCE_ALARM = b"s", b"q"  # csrc/trace/alarm.h
 
 
 class Observer:
@@ -65,19 +65,19 @@ class Observer:
         self._peers: dict[int, Address] = {}  # by number in the job; replaced, never changed
         self._clock = clock.identity()
         self._reference: tuple[str, Address] | None = None  # whose clock the timeline has
-        self._samples: list[clock.Sample] = []
-        self._clocks: dict[int, str] = {}  # by number in the job; only of a large job on several clocks
+        self._clock_samples: list[clock.Sample] = []
+        self._clock_ids_by_rank: dict[int, str] = {}  # by number in the job; only of a large job on several clocks
         self._lock = threading.Lock()
-        self._recorded: object = None  # the rank's progress at its last flight record
-        self._last_recorded_failure = 0  # the moment of the last failure that others were asked about
-        self._lost: set[int] = set()  # lost ranks without which this one has continued
+        self._progress_at_last_record: object = None  # the rank's progress at its last flight record
+        self._recorded_failure_time = 0  # the moment of the last failure that others were asked about
+        self._lost_ranks: set[int] = set()  # lost ranks without which this one has continued
         self._survived_at = 0  # when it last survived a loss
-        self._exports = self._ended = self._exiting = False
+        self._has_started_exporters = self._has_ended = self._is_exiting = False
         self.ends_at_exit = False  # although the process is a child of multiprocessing
         self._prometheus: Any = None
-        self._ending = Ending(settings, self._last_report)
-        self._alarm, self._alarm_writer = socket.socketpair()
-        self._reasons: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # of alarms, for the flight recorder
+        self._ending = Ending(settings, self._final_report)
+        self._alarm_reader, self._alarm_writer = socket.socketpair()
+        self._alarm_reasons: queue.SimpleQueue[bytes] = queue.SimpleQueue()  # of alarms, for the flight recorder
         self._silence_log = SilenceLog()
         hosts = []
         with suppress(Error):  # the transport says what is wrong with the interface
@@ -96,7 +96,12 @@ class Observer:
         return [*self._monitor.address[:4], self._clock]
 
     def introduce(self, cards: Mapping[int, Sequence[Any]], spans_nodes: bool, key: Key) -> None:
-        """Records the monitors of a new group. cards: each member's card(), by its number. key: the job's."""
+        """Records the monitor addresses of a new group's ranks.
+
+        cards: each member's card(), by member number.
+        spans_nodes: whether the group has several nodes, in which case this rank's monitor opens its TCP port.
+        key: the job's key.
+        """
         access, guard = access_key(key), key.guard
         has_port = spans_nodes or bool(guard)  # An admin or an observer shows a certificate, also on this machine.
         if has_port:
@@ -113,30 +118,33 @@ class Observer:
             rank: Address(name, hosts if has_port else [], port, token, access)
             for rank, (name, hosts, port, token, _) in cards.items()
         }
-        self._lost = self._lost.difference(new)  # a later job of this process has the same numbers
+        self._lost_ranks = self._lost_ranks.difference(new)  # a later job of this process has the same numbers
         names = {address.name for address in new.values()}
         self._peers = {rank: address for rank, address in self._peers.items() if address.name not in names} | new
         self._reference = self._reference or (cards[min(cards)][-1], new[min(cards)])
         if len(self._peers) > relay.MAX_DIRECT and spans_nodes:
-            self._clocks = self._clocks | {rank: card[-1] for rank, card in cards.items()}
+            self._clock_ids_by_rank = self._clock_ids_by_rank | {rank: card[-1] for rank, card in cards.items()}
 
     def forget(self, lost: Collection[int]) -> None:
         """Forgets the monitors of lost ranks, after this rank has continued without them."""
-        self._survived_at, self._lost = clock.now(), self._lost.union(lost)
+        self._survived_at, self._lost_ranks = clock.now(), self._lost_ranks.union(lost)
         self._peers = {rank: address for rank, address in self._peers.items() if rank not in lost}
 
     def begin(self, node_rank: int) -> None:
-        """Starts what a new communicator needs: draining, clock sampling, the SIGTERM handler and the exporters."""
+        """Starts event draining, clock sampling, the SIGTERM handler and the exporters, as far as they are needed.
+
+        Called for each new communicator.
+        """
         # The flight recorder sleeps until it has events to drain, or a clock to compare with.
         if self._journal.drains or (self._reference and self._reference[0] != self._clock):
             with suppress(OSError):
                 self._alarm_writer.send(b" ", socket.MSG_DONTWAIT)
         if self._settings.timeline and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             with suppress(ValueError):  # not on the main thread
-                signal.signal(signal.SIGTERM, self._terminate)
-        if self._exports:
+                signal.signal(signal.SIGTERM, self._on_sigterm)
+        if self._has_started_exporters:
             return
-        self._exports = True
+        self._has_started_exporters = True
         if "opentelemetry.sdk.metrics" in sys.modules:
             from .exporters import OpenTelemetry
 
@@ -144,7 +152,7 @@ class Observer:
         if self._settings.metrics:
             host, first = self._settings.metrics
             # The first free port is the one that a replacement's predecessor has left.
-            ports = range(first, first + _METRICS_PORTS) if self._journal.is_joining else [first + node_rank]
+            ports = range(first, first + _METRICS_PORTS_TO_TRY) if self._journal.is_joining else [first + node_rank]
             self._serve_metrics(host, ports)
 
     def _serve_metrics(self, host: str, ports: Sequence[int]) -> None:
@@ -168,20 +176,23 @@ class Observer:
         rank_journal = self._journal
         if request == "look":
             silent = json.dumps(still_silent(latest_silences())).encode()  # beside the report, whose layout is stored
-            return silent + b"\n" + rank_journal.report(_LOOK_EVENTS).recent().pack()
+            return silent + b"\n" + rank_journal.report(_MAX_EVENTS_PER_LOOK).recent().pack()
         if request == "relay":
             return relay.relay(body, list(self._all_monitors().values()))
         if request == "report":
             return rank_journal.report(flight.EVENTS).pack()
         if request == "record":
-            if int(body) not in self._lost:  # such a rank is expected to fail when it resumes
+            if int(body) not in self._lost_ranks:  # such a rank is expected to fail when it resumes
                 self._record()
             return b""
         return self.describe_job(is_local) if request == "job" else self._ending.answer(request, body)
 
     def describe_job(self, is_local: bool) -> bytes:
-        """Returns the job's description as JSON. Only a local caller of this user gets the other monitors'
-        credentials."""
+        """Returns the job's description as JSON.
+
+        is_local: the caller runs on this machine, as the same user or root. Only then does the description include the
+            credentials for the other ranks' monitors.
+        """
         rank_journal, access = self._journal, self._monitor.address.access
         description = {
             "id": rank_journal.job,
@@ -201,9 +212,10 @@ class Observer:
         return [peers[rank] for rank in sorted(peers.keys() - {own}, key=lambda rank: (rank < own, rank))]
 
     def _spread_revocations(self, lists: bytes) -> None:
-        """Forwards revocation lists to the ranks at distances 1, 2, 4 and so on, as every rank does that learns of one.
+        """Forwards certificate revocation lists to the ranks 1, 2, 4, ... places after this one, wrapping around.
 
-        The lists are resent to ranks that do not answer, for as long as a job may wait for a silent rank.
+        Every rank that gets a new list does the same, so it reaches all ranks. The lists are resent to ranks that do
+        not answer, for as long as a job may wait for a silent rank.
         """
         answered: set[str] = set()
 
@@ -235,19 +247,22 @@ class Observer:
             start_thread("pycoll revocations", retry)
 
     def history(self) -> Report:
-        """Returns the journal's history, with this rank's samples of the reference clock."""
+        """Returns Journal.history(), with this rank's measured offsets from the timeline's reference clock."""
         report = self._journal.history()
-        report.reference, report.samples = self._reference[0] if self._reference else self._clock, list(self._samples)
+        report.reference, report.samples = (
+            self._reference[0] if self._reference else self._clock,
+            list(self._clock_samples),
+        )
         return report
 
-    def _last_report(self) -> Report:
+    def _final_report(self) -> Report:
         return self.history() if self._settings.timeline else self._journal.report(0)
 
     def sample_clock(self) -> None:
         if self._reference and self._reference[0] != self._clock and (turn := self._sampling_turn()) is not None:
             time.sleep(turn / _CLOCK_SAMPLE_RATE)
             with suppress(OSError), closing(Client()) as client:
-                self._samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
+                self._clock_samples += filter(None, [client.sample_clock(self._reference[1], 1.0)])
 
     def _sampling_turn(self) -> int | None:
         """Returns this rank's position in the order in which a large job's ranks sample the reference clock.
@@ -255,10 +270,10 @@ class Observer:
         Returns None if enough other ranks that share its clock do the sampling.
         """
         counts: Counter[str] = Counter()
-        for rank in sorted(self._peers.keys() & self._clocks.keys()):
+        for rank in sorted(self._peers.keys() & self._clock_ids_by_rank.keys()):
             if rank == self._journal.rank:
                 return counts.total() if counts[self._clock] < _SAMPLERS_PER_CLOCK else None
-            counts[self._clocks[rank]] = min(counts[self._clocks[rank]] + 1, _SAMPLERS_PER_CLOCK)
+            counts[self._clock_ids_by_rank[rank]] = min(counts[self._clock_ids_by_rank[rank]] + 1, _SAMPLERS_PER_CLOCK)
         return 0
 
     # ---- Alarms
@@ -270,12 +285,12 @@ class Observer:
         """
         with suppress(OSError):  # the program has closed all its descriptors
             while True:
-                self._alarm.settimeout(self._silence_log.update(latest_silences(), time.monotonic()))
+                self._alarm_reader.settimeout(self._silence_log.update(latest_silences(), time.monotonic()))
                 with suppress(TimeoutError):
-                    if not (reasons := self._alarm.recv(4096)):
+                    if not (reasons := self._alarm_reader.recv(4096)):
                         return
-                    if reasons := reasons.replace(_SILENCE, b""):
-                        self._reasons.put(reasons)
+                    if reasons := reasons.replace(_SILENCE_ALARM, b""):
+                        self._alarm_reasons.put(reasons)
 
     # ---- Flight records
 
@@ -286,9 +301,9 @@ class Observer:
                 reasons = b""
                 until_due = max(due - time.monotonic(), 0) if due < float("inf") else None
                 with suppress(queue.Empty):
-                    reasons = self._reasons.get(timeout=_DRAIN_SECONDS if self._journal.drains else until_due)
+                    reasons = self._alarm_reasons.get(timeout=_DRAIN_SECONDS if self._journal.drains else until_due)
                 now = time.monotonic()
-                if _SIGNAL in reasons and (file := self._record(again=True)):
+                if _SIGUSR1_ALARM in reasons and (file := self._record(again=True)):
                     log.info("SIGUSR1: the flight record is in %s", file)  # MPICH sends it whenever a rank ends early
                     self._ask_for_records()
                 if reasons and self._has_new_failure():
@@ -303,43 +318,46 @@ class Observer:
                 self._journal.drain()
                 if self._reference and now >= next_sample:
                     self.sample_clock()  # All ranks together sample the reference at most eight times a second.
-                    again = self._settings.timeline and self._samples
+                    again = self._settings.timeline and self._clock_samples
                     next_sample = now + max(1, len(self._peers) / 8) if again else float("inf")
 
-    def _last_failure(self) -> int:
+    def _last_failure_time(self) -> int:
         return max((group.report(0).failure.at for group in self._journal.groups), default=0)
 
     def _has_new_failure(self) -> bool:
-        return self._last_failure() > self._last_recorded_failure
+        return self._last_failure_time() > self._recorded_failure_time
 
     def record_failure(self) -> None:
-        """Writes a flight record if there was a failure since the last call, and asks other ranks for theirs, since
-        ranks that hang know of no failure.
+        """Writes a flight record if there was a failure since the last call, and asks other ranks to write theirs.
 
-        A loss that was survived gets a short record: all survivors know of it, and they are training again.
+        They must be asked because a rank that hangs knows of no failure. If the job has continued after a lost rank,
+        only a short record is written and nobody is asked: all survivors know of the loss, and are training again.
         """
         if (self._has_new_failure() or self._journal.error) and (self._peers or self._settings.flight_dir):
-            failure = self._last_failure()
+            failure = self._last_failure_time()
             if failure < self._survived_at and not self._journal.error:
                 self._record(flight.FEW_EVENTS)
             else:
                 self._record()
                 is_shared = self._has_new_failure() and len(self._peers) > _RECORDS_REQUESTED + 1
                 self._ask_for_records(_RECORDS_REQUESTED_IF_ALL_FAIL if is_shared else _RECORDS_REQUESTED)
-            self._last_recorded_failure = failure
+            self._recorded_failure_time = failure
 
     def _record(self, events: int = flight.EVENTS, again: bool = False) -> Path | None:
-        """Writes a flight record and returns its path, or None. events: how many of each communicator. again: write it
-        even if nothing has happened since the last one."""
+        """Writes a flight record and returns its path, or None if none was written.
+
+        events: the most events to include from each communicator.
+        again: write it even if nothing has happened since the last record.
+        """
         with self._lock:
-            if self._exiting:
+            if self._is_exiting:
                 return None
             report = self._journal.report(events)
             groups = [(group.begun, group.failure.at) for group in report.groups]
             progress = events, report.error, report.now // 10**9, groups
-            if progress == self._recorded and not again:
+            if progress == self._progress_at_last_record and not again:
                 return None
-            self._recorded = progress
+            self._progress_at_last_record = progress
             try:
                 file = flight.write(report, self._settings.flight_dir, self._settings.flight_prefix)
             except OSError as error:
@@ -360,9 +378,9 @@ class Observer:
 
     def end(self, healthy: bool) -> None:
         """Writes the last flight record and submits the final report. Called at exit, after the communicators close."""
-        if self._ended:
+        if self._has_ended:
             return
-        self._ended = True
+        self._has_ended = True
         self.record_failure()
         self._journal.drain()
         if self._settings.timeline:
@@ -373,14 +391,14 @@ class Observer:
 
     def finish_records(self) -> None:
         """Stops new flight records, and waits for one being written, so that no temporary file is left at exit."""
-        self._exiting = True
+        self._is_exiting = True
         self._silence_log.close(latest_silences())
         if self._lock.acquire(timeout=_EXIT_WAIT_SECONDS):
             self._lock.release()
 
-    def _terminate(self, number: int, _frame: object) -> None:
+    def _on_sigterm(self, number: int, _frame: object) -> None:
         """Handles SIGTERM by exiting through end(), unless the process is already doing so."""
-        if threading.main_thread().is_alive() and not self._ended:
+        if threading.main_thread().is_alive() and not self._has_ended:
             raise SystemExit(128 + number)
 
     def _end_child(self) -> None:
@@ -398,10 +416,10 @@ class Observer:
     def abandon(self) -> None:
         """Closes the inherited sockets and restores the SIGTERM handler in a forked child."""
         _core.set_alarm(-1)
-        if signal.getsignal(signal.SIGTERM) == self._terminate:
+        if signal.getsignal(signal.SIGTERM) == self._on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._monitor.abandon()
-        for each in (self._alarm, self._alarm_writer, *([self._prometheus.socket] if self._prometheus else [])):
+        for each in (self._alarm_reader, self._alarm_writer, *([self._prometheus.socket] if self._prometheus else [])):
             each.close()
 
 

@@ -1,4 +1,4 @@
-"""Checks that a report that was read from a file is one that a rank could have written.
+"""Checks a Report read from a flight record for values that no rank could have written.
 
 Flight records of version 1 have no checksum, so only impossible values show that they are damaged.
 """
@@ -11,11 +11,12 @@ from ... import _core
 from .events import FAILED, PHASES, SEND, UNDER_WAY, call_of
 from .report import GroupReport, Report
 
-_SLACK = 60_000_000_000  # nanoseconds; events are timed by the processor's counter, and the report by the system
+# Events are timed by the processor's counter, and the report by the system.
+_CLOCK_TOLERANCE_NS = 60_000_000_000
 
 
 def check_report(report: Report) -> None:
-    """Raises ValueError, which names the impossible value, if the report has one."""
+    """Raises ValueError if a field of the report has an impossible type or value. The message names the field."""
     _check_types(vars(report), str, "job host place error")
     _check_types(vars(report), int, "rank pid generation now wall steps")
     _check_types(vars(report), list, "step_ends")
@@ -51,9 +52,13 @@ def _check_group(report: Report, group: GroupReport) -> None:
         "an outcome": np.append(events["outcome"] <= FAILED, done["outcome"] != UNDER_WAY),
         "a time": np.concatenate(
             [
-                (events["started"] > 0) & (events["started"] - _SLACK < report.now),
-                (done["ended"] > done["started"] - _SLACK) & (done["ended"] - _SLACK < report.now),
-                *((events[phase] > -_SLACK) & (events[phase] - _SLACK < report.now) for phase in PHASES),
+                (events["started"] > 0) & (events["started"] - _CLOCK_TOLERANCE_NS < report.now),
+                (done["ended"] > done["started"] - _CLOCK_TOLERANCE_NS)
+                & (done["ended"] - _CLOCK_TOLERANCE_NS < report.now),
+                *(
+                    (events[phase] > -_CLOCK_TOLERANCE_NS) & (events[phase] - _CLOCK_TOLERANCE_NS < report.now)
+                    for phase in PHASES
+                ),
             ]
         ),
         "a rank": (events["late"] >= -1) & (events["awaited"] >= -1),

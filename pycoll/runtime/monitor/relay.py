@@ -1,6 +1,6 @@
-"""Queries the monitors of many ranks through a tree. Each relay queries a few others, and replies for its subtree.
+"""Queries the monitors of many ranks through a tree. Each inner monitor (a relay) replies for its whole subtree.
 
-The tree is rebuilt for each query from ranks that have just answered, so a stopped rank hides no other.
+The tree is rebuilt for each query from ranks that have just answered, so a stopped rank cannot hide a subtree.
 """
 
 import json
@@ -16,15 +16,19 @@ from .monitor import Address
 MAX_DIRECT = 16  # monitors that are asked directly
 DEGREE = 8  # parts into which more are divided
 RELAYED = (b"look",)  # Requests that a rank forwards. They change nothing, and any observer may make them.
-_CANDIDATES = 1, 3, 8  # monitors of a part that are probed at once; the next number applies after some were silent
+# monitors of a part that are probed at once; the next number applies after some were silent
+_RELAY_CANDIDATE_COUNTS = 1, 3, 8
 _MAX_SECONDS = 600.0  # that a rank spends on a query
 
 Bundle = dict[str, bytes]
 
 
 class Survey(NamedTuple):
-    """The result of querying monitors. answers: by name. ended: the monitors that have gone, as opposed to silent
-    ones."""
+    """The result of querying monitors.
+
+    answers: each monitor's answer, by its name.
+    ended: the names of the monitors that have exited, as opposed to those that merely did not answer.
+    """
 
     answers: Bundle
     ended: set[str]
@@ -37,7 +41,7 @@ def pack(bundle: Mapping[str, bytes], *notes: object) -> bytes:
 
 
 def unpack(packed: bytes) -> tuple[Bundle, list[list[str]]]:
-    """Returns the named byte strings and the notes that pack() has serialized. Raises ValueError."""
+    """Returns the named byte strings and the notes that pack() has serialized. Raises ValueError for other bytes."""
     offset, bundle = packed.index(b"\n") + 1, {}
     lengths, *notes = json.loads(packed[:offset])
     for name, length in lengths.items():
@@ -50,7 +54,7 @@ def survey(client: Client, addresses: Sequence[Address], request: bytes, seconds
     if len(addresses) <= MAX_DIRECT:
         return _query_directly(client, addresses, request, seconds)
     until, found = time.monotonic() + seconds, Survey({}, set())
-    relays = _find_relays(client, _parts(addresses), seconds / 2, found.ended)
+    relays = _find_relays(client, _split_into_subtrees(addresses), seconds / 2, found.ended)
     left = max(until - time.monotonic(), seconds / 2)
     questions = {
         relay.name: b"relay " + json.dumps([request.decode(), 0.8 * left, [each.name for each in part]]).encode()
@@ -70,8 +74,12 @@ def survey(client: Client, addresses: Sequence[Address], request: bytes, seconds
 
 
 def relay(question: bytes, known: Sequence[Address]) -> bytes:
-    """Returns the reply to a "relay" request. A rank calls only monitors of its own job. Raises OSError and
-    ValueError."""
+    """Answers a "relay" request: forwards its query to the monitors that it names, and returns their packed answers.
+
+    known: the monitors of this rank's job. No others are contacted.
+
+    Raises ValueError if the request is malformed or not in RELAYED, and OSError if a socket cannot be created.
+    """
     request, seconds, names = json.loads(question)
     if request.encode() not in RELAYED:
         raise ValueError(f"a monitor does not relay the request {request[:20]!r}")
@@ -87,8 +95,8 @@ def _query_directly(client: Client, addresses: Sequence[Address], request: bytes
     return Survey(answers, {each.name for each in addresses if each.name not in answers and client.has_ended(each)})
 
 
-def _parts(addresses: Sequence[Address]) -> list[list[Address]]:
-    """Splits monitors into at least two parts. A node's monitors stay together, unless there is only one node."""
+def _split_into_subtrees(addresses: Sequence[Address]) -> list[list[Address]]:
+    """Splits the monitors into 2 to DEGREE subtrees. A node's monitors stay together, unless there is only one node."""
     nodes: dict[tuple[str, ...], list[Address]] = {}
     for address in addresses:
         nodes.setdefault(tuple(address.hosts), []).append(address)
@@ -101,21 +109,21 @@ def _parts(addresses: Sequence[Address]) -> list[list[Address]]:
 def _find_relays(
     client: Client, parts: list[list[Address]], seconds: float, ended: set[str]
 ) -> list[tuple[Address, list[Address]]]:
-    """Finds in each part a monitor that answers in time, and returns pairs of that monitor and its part.
+    """Picks as the relay of each subtree in `parts` a monitor that answers in time. Returns (relay, subtree) pairs.
 
-    Parts without one are left out. Monitors that have exited are added to `ended`.
+    Subtrees in which no monitor answers are left out. The names of monitors that have exited are added to `ended`.
     """
     # A part's first monitor is tried first, since a connection to it may exist. The others are tried in random order.
     untried = [[part[0], *random.SystemRandom().sample(part[1:], len(part) - 1)] for part in parts]
     relays: dict[int, Address] = {}
     until, silences = time.monotonic() + seconds, 0
     while (left := until - time.monotonic()) > 0:
-        count = _CANDIDATES[min(silences, len(_CANDIDATES) - 1)]
+        count = _RELAY_CANDIDATE_COUNTS[min(silences, len(_RELAY_CANDIDATE_COUNTS) - 1)]
         asked = {index: rest[:count] for index, rest in enumerate(untried) if rest and index not in relays}
         if not asked:
             break
         probed = [address for candidates in asked.values() for address in candidates]
-        alive, gone = _query_directly(client, probed, b"hello", min(left, seconds / len(_CANDIDATES)))
+        alive, gone = _query_directly(client, probed, b"hello", min(left, seconds / len(_RELAY_CANDIDATE_COUNTS)))
         ended |= gone
         silences += len(alive) + len(gone) < len(probed)
         for index, candidates in asked.items():

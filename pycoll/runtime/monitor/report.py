@@ -9,15 +9,20 @@ import numpy as np
 from .events import EVENT, TRANSFER
 
 # What counts as recent: the last steps, or the last events if steps are not known, and at least these nanoseconds.
-RECENT_STEPS, _RECENT_EVENTS, _RECENT = 3, 8, 100_000_000
+RECENT_STEPS, _RECENT_EVENTS, _MIN_RECENT_NS = 3, 8, 100_000_000
 NEWS = 1_000_000_000  # nanoseconds for which a failure is recent, even if the program has continued
 PROGRAM = "program"  # the row of spans on the rank's own thread
-_MARKS = ("version", "crc32")
-_ARRAYS = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
+_FLIGHT_RECORD_FIELDS = ("version", "crc32")
+_ARRAY_FIELD_DTYPES = {"events": EVENT, "under_way": EVENT, "transfers": TRANSFER}
 
 
 class Failure(NamedTuple):
-    """A communicator's last failure. culprit: -1 if none was named. at: 0 if there was no failure."""
+    """A communicator's last failure.
+
+    sentence: the error message.
+    culprit: the rank that the error blames, or -1.
+    at: the clock.now() of the failure, or 0 if there was none.
+    """
 
     sentence: str
     culprit: int
@@ -27,10 +32,13 @@ class Failure(NamedTuple):
 
 @dataclass
 class GroupReport:
-    """One communicator's part of a report.
+    """One communicator's part of a rank's Report.
 
-    id: the same on all its ranks. rank: this one among `members`. begun: the collectives so far. made: when it was
-    created. dropped: the number of events that were lost.
+    id: the communicator's id, the same on all its ranks.
+    rank: this rank's member number, one of `members`.
+    made: the clock.now() at which the communicator was created.
+    begun: the number of collectives started so far.
+    dropped: the number of events that were overwritten or not kept.
     """
 
     id: str
@@ -52,10 +60,16 @@ class GroupReport:
 class Report:
     """One rank's state at one moment.
 
-    now, wall: clock.now(), and nanoseconds since 1970. place: where the main thread is, "train.py:88". error: the
-    exception that ends the rank. steps: their number. step_ends: when the last ones ended. sums: Journal.sums(). clock:
-    clock.identity(). reference: the clock that `samples` compare this one with. ranges: the events of torch's profiler,
-    and the codec spans, which have a dict of arguments as an extra item.
+    now: clock.now() at that moment.
+    wall: the same moment in nanoseconds since 1970.
+    place: the line that the main thread is executing, such as "train.py:88".
+    error: the exception that ends the rank, or "".
+    steps: the number of training steps so far.
+    step_ends: the times at which the last steps ended.
+    sums: the result of Journal.sums().
+    clock: this rank's clock.identity().
+    reference: the identity of the clock against which `samples` measure this rank's clock.
+    ranges: the events of torch's profiler, and the codec spans, which have a dict of arguments as an extra item.
     """
 
     job: str
@@ -86,9 +100,9 @@ class Report:
         if not last:
             return self
         marks = self.step_ends[-RECENT_STEPS - 1 :]
-        since = min(marks[0] if len(marks) > RECENT_STEPS else last[0], last[-1] - _RECENT)
+        since = min(marks[0] if len(marks) > RECENT_STEPS else last[0], last[-1] - _MIN_RECENT_NS)
         if failures := [group.failure.at for group in self.groups if self.now - group.failure.at < NEWS]:
-            since = min(since, min(failures) - _RECENT)
+            since = min(since, min(failures) - _MIN_RECENT_NS)
         groups = [
             replace(
                 group,
@@ -100,10 +114,14 @@ class Report:
         return replace(self, groups=groups)
 
     def pack(self, **marks: int) -> bytes:
-        """Serializes the report as a line of JSON followed by the arrays, so reading it runs no code. marks: the
-        version and crc32 of a flight record."""
-        groups = [vars(group) | {name: len(getattr(group, name)) for name in _ARRAYS} for group in self.groups]
-        arrays = [getattr(group, name).tobytes() for group in self.groups for name in _ARRAYS]
+        """Serializes the report as a line of JSON followed by the arrays, so that reading it runs no code.
+
+        marks: extra fields for the JSON line, namely a flight record's `version` and `crc32`.
+        """
+        groups = [
+            vars(group) | {name: len(getattr(group, name)) for name in _ARRAY_FIELD_DTYPES} for group in self.groups
+        ]
+        arrays = [getattr(group, name).tobytes() for group in self.groups for name in _ARRAY_FIELD_DTYPES]
         return b"".join([json.dumps(marks | vars(self) | {"groups": groups}).encode(), b"\n", *arrays])
 
     @staticmethod
@@ -112,10 +130,10 @@ class Report:
         offset = packed.index(b"\n") + 1
         try:
             fields = json.loads(packed[:offset].decode())
-            fields = {name: value for name, value in fields.items() if name not in _MARKS}
+            fields = {name: value for name, value in fields.items() if name not in _FLIGHT_RECORD_FIELDS}
             for group in fields["groups"]:
                 group["failure"] = Failure(*group["failure"])
-                for name, layout in _ARRAYS.items():
+                for name, layout in _ARRAY_FIELD_DTYPES.items():
                     group[name] = np.frombuffer(packed, layout, group[name], offset)
                     offset += group[name].nbytes
             if offset != len(packed):

@@ -10,13 +10,17 @@ from .units import duration
 from .verdict import Verdict
 
 # The log's rate is limited by a token bucket. A token pays for all changes since the last one.
-_TOKENS, _REFILL_SECONDS = 10, 30.0  # the bucket's capacity, and the time to gain one token
+_MAX_TOKENS, _REFILL_SECONDS = 10, 30.0  # the bucket's capacity, and the time to gain one token
 _MIN_INTERVAL = 0.25  # seconds between two tokens, since the ranks of one outage are missed one after the other
 _MAX_NAMES = 6  # hosts, or runs of ranks, in a sentence
 
 
 class Silence(NamedTuple):
-    """A rank's latest period of silence. state: "silent", "heard" or "lost". number: how many periods it has had."""
+    """A peer's latest period without heartbeats.
+
+    state: "silent" while it lasts, "heard" if the peer has responded again, or "lost" if the job has given it up.
+    number: how many such periods the peer has had.
+    """
 
     rank: int
     host: str
@@ -42,35 +46,37 @@ class SilenceLog:
     """Logs rate-limited warnings when ranks stop and resume sending heartbeats. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._logged: dict[int, Silence] = {}
-        self._tokens, self._spent_at = float(_TOKENS), float("-inf")
+        self._logged_silences: dict[int, Silence] = {}
+        self._tokens, self._last_log_time = float(_MAX_TOKENS), float("-inf")
         self._lock, self._closed = threading.Lock(), False
 
     def update(self, silences: Iterable[Silence], now: float) -> float | None:
         """Logs the silences that have changed. If the rate limit prevents that, returns the seconds until a retry."""
         with self._lock:
-            if self._closed or not (changed := self._changed(silences)):
+            if self._closed or not (changed := self._changed_silences(silences)):
                 return None
-            if (early := self._spent_at + max(_MIN_INTERVAL, (1 - self._tokens) * _REFILL_SECONDS) - now) > 0:
+            if (early := self._last_log_time + max(_MIN_INTERVAL, (1 - self._tokens) * _REFILL_SECONDS) - now) > 0:
                 return early
-            self._tokens = min(self._tokens + (now - self._spent_at) / _REFILL_SECONDS, _TOKENS) - 1
-            self._spent_at = now
+            self._tokens = min(self._tokens + (now - self._last_log_time) / _REFILL_SECONDS, _MAX_TOKENS) - 1
+            self._last_log_time = now
             self._write(changed)
             return None
 
     def close(self, silences: Iterable[Silence]) -> None:
         """Logs the ended silences that the rate limit has delayed, and stops logging.
 
-        A background thread must not hold stderr's lock when Python exits.
+        Logging must stop because a background thread must not hold stderr's lock when Python exits.
         """
         with self._lock:
             if not self._closed:
                 self._closed = True
-                self._write([each for each in self._changed(silences) if each.state != "silent"])
+                self._write([each for each in self._changed_silences(silences) if each.state != "silent"])
 
-    def _changed(self, silences: Iterable[Silence]) -> list[Silence]:
-        """Returns the silences that have changed since they were logged. A loss has its own error, so it is included
-        only if the log last said that the job waits for that rank."""
+    def _changed_silences(self, silences: Iterable[Silence]) -> list[Silence]:
+        """Returns the silences whose state or number has changed since they were last logged.
+
+        A lost rank is reported by its own error, so it is included only if the log last said that the job waits for it.
+        """
         return [
             each
             for each in silences
@@ -79,7 +85,7 @@ class SilenceLog:
         ]
 
     def _last_logged(self, silence: Silence) -> Silence:
-        return self._logged.get(silence.rank) or silence._replace(state="heard", number=0)
+        return self._logged_silences.get(silence.rank) or silence._replace(state="heard", number=0)
 
     def _write(self, changed: Collection[Silence]) -> None:
         for state in ("heard", "lost", "silent"):
@@ -87,15 +93,15 @@ class SilenceLog:
                 times = max(each.number - self._last_logged(each).number for each in some)
                 repeated = f" ({times} silences since the last warning)" if times > 1 else ""
                 fields = {"silence": state, "peers": [each.rank for each in some]}
-                log.warning("%s%s", _sentence(state, some), repeated, extra={"fields": fields})
-        self._logged |= {each.rank: each for each in changed}
+                log.warning("%s%s", _log_message(state, some), repeated, extra={"fields": fields})
+        self._logged_silences |= {each.rank: each for each in changed}
 
 
 def silence_of(missed: Missed, answering: Collection[int]) -> Verdict | None:
     """Returns a verdict on ranks whose heartbeats have stopped, or None.
 
-    Each side of a partition sees the other as silent, so it blames the silent ranks that are not in `answering`, or
-    else those that the most ranks see as silent.
+    Each side of a network partition sees the other side as silent. So the verdict blames the silent ranks that did not
+    answer the monitoring query (are not in `answering`), or else those that the most ranks see as silent.
     """
     if not missed:
         return None
@@ -103,22 +109,22 @@ def silence_of(missed: Missed, answering: Collection[int]) -> Verdict | None:
     culprits = sorted(missed.keys() - set(answering) or (rank for rank in missed if len(missed[rank]) == most))
     silences = [longest(missed[rank].values()) for rank in culprits]
     witnesses = _abbreviated_ranks({witness for rank in culprits for witness in missed[rank]})
-    return Verdict("silence", culprits, "", f"{_have_been_silent(silences)}, as seen by {witnesses}")
+    return Verdict("silence", culprits, "", f"{_silence_phrase(silences)}, as seen by {witnesses}")
 
 
 def longest(silences: Iterable[Silence]) -> Silence:
     return max(silences, key=lambda each: each.seconds)
 
 
-def _sentence(state: str, silences: Collection[Silence]) -> str:
+def _log_message(state: str, silences: Collection[Silence]) -> str:
     verb, pronoun = ("is", "it") if len(silences) == 1 else ("are", "them")
     if state == "silent":
-        return f"{_have_been_silent(silences)}; the job waits for {pronoun}"
+        return f"{_silence_phrase(silences)}; the job waits for {pronoun}"
     outcome = "responding again" if state == "heard" else "no longer waited for"
     return f"{_ranks_and_hosts(silences)} {verb} {outcome} after {_longest_duration(silences)} of silence"
 
 
-def _have_been_silent(silences: Collection[Silence]) -> str:
+def _silence_phrase(silences: Collection[Silence]) -> str:
     verb = "has" if len(silences) == 1 else "have"
     return f"{_ranks_and_hosts(silences)} {verb} been silent for {_longest_duration(silences)}"
 
@@ -130,12 +136,12 @@ def _longest_duration(silences: Collection[Silence]) -> str:
 def _ranks_and_hosts(silences: Collection[Silence]) -> str:
     hosts = list(dict.fromkeys(each.host for each in silences))
     ranks = _abbreviated_ranks([each.rank for each in silences])
-    return f"{ranks} on host{'s' * (len(hosts) > 1)} {_abbreviated(hosts, len(hosts))}"
+    return f"{ranks} on host{'s' * (len(hosts) > 1)} {_join_truncated(hosts, len(hosts))}"
 
 
 def _abbreviated_ranks(ranks: Collection[int]) -> str:
-    return _abbreviated(named_ranks(ranks).split(", "), len(ranks))
+    return _join_truncated(named_ranks(ranks).split(", "), len(ranks))
 
 
-def _abbreviated(names: list[str], total: int) -> str:
+def _join_truncated(names: list[str], total: int) -> str:
     return ", ".join(names[:_MAX_NAMES]) + (f", ... ({total} in all)" if len(names) > _MAX_NAMES else "")

@@ -1,7 +1,8 @@
 """Diagnoses jobs that run slowly because of a straggler, a slow codec or a slow link.
 
-Each rule says how much time its suspect has cost beyond what the median rank or link takes; the highest cost wins. The
-worst operation is left out of a cost unless it is long, since any rank is descheduled now and then.
+Each of the three checks computes how much time its suspect has cost beyond what the median rank or link takes, and the
+highest cost gives the verdict. The worst single delay is left out of a cost unless it is long, since any rank is
+descheduled now and then.
 """
 
 import statistics
@@ -28,12 +29,16 @@ def slowdown_of(reports: Sequence[Report]) -> Verdict | None:
     for views in by_group(reports).values():
         if len(views) > 1 and (table := _common_events(views)) is not None:
             least = max(_MIN_COST, _MIN_COST_SHARE * int(table["ended"][0, -1] - table["started"][0, 0]))
-            findings += [*_straggler(views, table, least), *_slow_codec(views, table, least), *_slow_link(views, table)]
+            findings += [
+                *_find_straggler(views, table, least),
+                *_find_slow_codec(views, table, least),
+                *_find_slow_link(views, table),
+            ]
     return max(findings)[1] if findings else None
 
 
 def _common_events(views: Views) -> np.ndarray | None:
-    """Returns the events of the collectives that all ranks have, as [rank, collective]; None if there are none."""
+    """Returns the events of the collectives that are in every rank's report, indexed [rank, collective], or None."""
     parts = [group.events.tobytes() for _, group in views.values()]
     if not all(parts):
         return None
@@ -47,7 +52,7 @@ def _common_events(views: Views) -> np.ndarray | None:
     return events.compress((sequences >= first) & (sequences <= last)).reshape(len(views), -1)
 
 
-def _cost(losses: np.ndarray) -> np.ndarray:
+def _total_delay(losses: np.ndarray) -> np.ndarray:
     """Sums delays over the last axis, leaving out the worst one unless it is long."""
     worst = losses.max(-1)
     return losses.sum(-1) - worst * (worst < _LONG_DELAY)
@@ -58,11 +63,15 @@ def _median_high(values: np.ndarray) -> np.ndarray:
     return np.sort(values, 0)[len(values) // 2]
 
 
-def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
-    """Yields a finding on the rank that arrives last, and so waits least. A rank is not blamed for being held up in the
-    previous operation, or in another communicator."""
+def _find_straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
+    """Yields a Finding for the rank that most delays the collectives by arriving late, if it costs at least `least` ns.
+
+    A late rank is recognized by waiting less than its peers. It is not blamed for being held up in the previous
+    operation, or in another communicator.
+    table: the result of _common_events().
+    """
     late = _median_high(table["meet"]) - table["meet"]
-    costs = _cost(late)
+    costs = _total_delay(late)
     costs -= np.sort(costs)[(len(costs) - 1) // 2].clip(0)  # ranks may take turns
     if costs.max() < least:
         return
@@ -81,7 +90,10 @@ def _straggler(views: Views, table: np.ndarray, least: float) -> Iterator[Findin
 
 
 def _time_in_collectives(report: Report, row: np.ndarray) -> int:
-    """Returns the nanoseconds that a rank spent in collectives of any communicator, during the events of `row`."""
+    """Returns the nanoseconds that a rank spent in collectives of any communicator, in the period that `row` spans.
+
+    row: this rank's events in the table of _common_events().
+    """
     total = 0
     for group in report.groups:
         events = group.events[group.events["kind"] < SEND]
@@ -92,12 +104,12 @@ def _time_in_collectives(report: Report, row: np.ndarray) -> int:
     return total
 
 
-def _slow_codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
+def _find_slow_codec(views: Views, table: np.ndarray, least: float) -> Iterator[Finding]:
     spent = table["encode"] + table["decode"]
     if not spent.any():
         return
     usual = -_median_high(-spent)
-    costs = _cost(spent - usual)
+    costs = _total_delay(spent - usual)
     i = int(costs.argmax())
     if costs[i] < max(least, (_CODEC_FACTOR - 1) * usual.sum()):
         return
@@ -111,7 +123,7 @@ def _slow_codec(views: Views, table: np.ndarray, least: float) -> Iterator[Findi
     yield int(costs[i]), Verdict("slow codec", [rank], describe(worst), sentence)
 
 
-def _transits(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarray]:
+def _transit_times(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarray]:
     """Estimates each collective's network transit time, for each (sender, receiver) pair on different hosts.
 
     That is how long the receiver still waited after the sender had posted its last message. Both sides measure from
@@ -135,14 +147,14 @@ def _transits(views: Views, table: np.ndarray) -> dict[tuple[int, int], np.ndarr
     return transits
 
 
-def _slow_link(views: Views, table: np.ndarray) -> Iterator[Finding]:
-    if len({report.host for report, _ in views.values()}) < 2 or len(transits := _transits(views, table)) < 2:
+def _find_slow_link(views: Views, table: np.ndarray) -> Iterator[Finding]:
+    if len({report.host for report, _ in views.values()}) < 2 or len(transits := _transit_times(views, table)) < 2:
         return
-    costs = {link: int(_cost(each.clip(0))) for link, each in transits.items()}
+    costs = {link: int(_total_delay(each.clip(0))) for link, each in transits.items()}
     sender, receiver = worst = max(costs, key=costs.__getitem__)
     usual = statistics.median_low(costs.values())
     long = transits[worst][transits[worst] >= max(_MIN_TRANSIT, transits[worst].max() / 4)]
-    if not len(long) or _cost(long) < max(_MIN_COST, _LINK_FACTOR * usual):
+    if not len(long) or _total_delay(long) < max(_MIN_COST, _LINK_FACTOR * usual):
         return
     # The culprit is the end with more of the delay; for a single link it is the receiver.
     odd = {link: cost for link, cost in costs.items() if cost > max(_LINK_FACTOR * usual, costs[worst] / 4)}

@@ -29,13 +29,16 @@ class Wait(NamedTuple):
 
 
 def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
-    """Returns each rank's wait, if it has lasted `least` nanoseconds. A collective takes precedence over a message."""
+    """Returns, by rank, the operation in which that rank has been waiting for at least `least` nanoseconds.
+
+    If a rank waits in both a collective and a point-to-point operation, the collective is returned.
+    """
     waits: dict[int, Wait] = {}
     for views in by_group(reports).values():
         absent: dict[int, list[int]] = {}  # by sequence
         in_collective: set[int] = set()
         for rank, (report, group) in views.items():
-            for event, spent in _unfinished(report, group, least):
+            for event, spent in _unfinished_operations(report, group, least):
                 sequence, peer = int(event["sequence"]), int(event["awaited"])
                 if event["kind"] < SEND:
                     if sequence not in absent:
@@ -50,8 +53,10 @@ def waits_of(reports: Sequence[Report], least: int = 0) -> dict[int, Wait]:
 
 
 def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
-    """Returns a verdict on a hang, a straggler or a deadlock, if any. silent: the phrase for a rank without a
-    report."""
+    """Returns a verdict on a hang, a straggler or a deadlock, or None.
+
+    silent: what the verdict says about a culprit that has no report, such as "does not answer".
+    """
     waits = waits_of(reports, _STALL_NS)
     stuck = {rank: wait for rank, wait in waits.items() if wait.awaited not in ([], [_ANY_SOURCE])}
     # The wait with the fewest missing ranks is closest to the cause.
@@ -66,7 +71,7 @@ def stall_of(reports: Sequence[Report], silent: str) -> Verdict | None:
             return Verdict(
                 "straggler" if _is_often_late(reports, culprits[0], wait) else "hang", culprits, operation, sentence
             )
-    return _deadlock(stuck)
+    return _find_deadlock(stuck)
 
 
 def _is_often_late(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
@@ -77,7 +82,7 @@ def _is_often_late(reports: Sequence[Report], culprit: int, wait: Wait) -> bool:
     )
 
 
-def _unfinished(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:
+def _unfinished_operations(report: Report, group: GroupReport, least: int) -> Iterator[tuple[np.void, int]]:
     for i, started in enumerate(group.under_way["started"].tolist()):
         if report.now - started >= (_UNAWAITED_STALL_NS if least and not group.under_way["blocked"][i] else least):
             yield group.under_way[i], report.now - started
@@ -126,9 +131,11 @@ def _describe_location(report: Report) -> str:
     return f"{where}, {duration(report.now - int(last['ended']))} after its last call, {describe(last)}"
 
 
-def _deadlock(stuck: dict[int, Wait]) -> Verdict | None:
-    """Returns a verdict on ranks that wait for each other in a cycle. The smallest group with the same call is
-    blamed."""
+def _find_deadlock(stuck: dict[int, Wait]) -> Verdict | None:
+    """Returns a verdict on ranks that wait for each other in a cycle, or None.
+
+    The ranks are grouped by the call that they wait in and the peers that they wait for. The smallest group is blamed.
+    """
     while free := [rank for rank, wait in stuck.items() if not stuck.keys() & wait.awaited]:
         stuck = {rank: wait for rank, wait in stuck.items() if rank not in free}
     parties: dict[tuple[str, str], list[int]] = {}

@@ -1,7 +1,7 @@
-"""The events of all ranks as one trace in Chrome's format, with the names that Kineto gives to arguments.
+"""Builds one Chrome trace from the events of all ranks, with the argument names of torch's profiler (Kineto).
 
-A rank is a process. Its rows: steps, compute, torch's threads, Python's work for codecs by thread, and for each
-communicator communication and codec. Operations that overlap take further rows.
+Each rank appears as a process. Its rows show steps, compute, torch's threads, and each thread's codec work in Python.
+Each communicator adds a communication row and a codec row. Operations that overlap take further rows.
 """
 
 import gzip
@@ -25,7 +25,7 @@ from .report import PROGRAM, GroupReport, Report
 VERSION = 1
 Slice = dict[str, Any]
 #: Phases take turns, segment by segment; what is drawn is their sums, in this order.
-_ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
+_PHASE_ORDER = ("meet", "encode", "wire", "wait", "reduce", "decode")
 
 
 def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
@@ -36,7 +36,7 @@ def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
     alignments = [_alignment(report, reports[0]) for report in reports]
     origin = min(int(shift(np.array(_begin(report)))) for report, shift in zip(reports, alignments, strict=True))
     arrows = _Arrows()
-    ranks = [_Rank(report, shift, origin, arrows) for report, shift in zip(reports, alignments, strict=True)]
+    ranks = [_RankTimeline(report, shift, origin, arrows) for report, shift in zip(reports, alignments, strict=True)]
     members = {member for report in reports for group in report.groups for member in group.members}
     return {
         "schemaVersion": VERSION,
@@ -53,7 +53,8 @@ def chrome_trace(reports: Sequence[Report]) -> dict[str, Any]:
 def write(trace: dict[str, Any], path: Path) -> None:
     """Writes a trace atomically, one event per line; compressed if the name ends with .gz.
 
-    Raises OSError, also if the trace names its job and the file has more ranks of that job.
+    Raises OSError if it cannot be written. That includes FileExistsError if the trace has a job id, and `path` already
+    holds a timeline of that job with more ranks.
     """
     head = json.dumps({key: value for key, value in trace.items() if key != "traceEvents"})
     with ExitStack() as until_replaced, replacing(path) as draft:
@@ -79,7 +80,7 @@ def _begin(report: Report) -> int:
     return report.now - report.sums["elapsed"]
 
 
-def _gaps(group: GroupReport, now: int) -> list[tuple[int, int]]:
+def _dropped_intervals(group: GroupReport, now: int) -> list[tuple[int, int]]:
     """Returns the time intervals in which the events of the group's collectives were dropped."""
     events = np.concatenate([group.events, group.under_way])
     events = events[events["kind"] < SEND]
@@ -122,18 +123,18 @@ class _Arrows:
                     }
 
 
-class _Rank:
+class _RankTimeline:
     def __init__(self, report: Report, shift: Alignment, origin: int, arrows: _Arrows) -> None:
-        self._report, self._shift, self._origin, self._arrows = report, shift, origin, arrows
-        self._begin, self._end = self._times([_begin(report), report.now])
-        self._rows: dict[str, int] = {}
+        self._report, self._clock_alignment, self._time_origin, self._arrows = report, shift, origin, arrows
+        self._begin, self._end = self._to_trace_times([_begin(report), report.now])
+        self._row_ids: dict[str, int] = {}
 
     def about(self) -> dict[str, Any]:
-        report, uncertainty = self._report, self._shift.uncertainty
+        report, uncertainty = self._report, self._clock_alignment.uncertainty
         return {
             "rank": report.rank,
             "host": report.host,
-            "clock_offset_us": self._shift.offsets[-1] / 1e3,
+            "clock_offset_us": self._clock_alignment.offsets[-1] / 1e3,
             "clock_uncertainty_us": None if uncertainty is None else uncertainty / 1e3,
             "dropped_events": sum(group.dropped for group in report.groups),
             "codec_seconds": codec_time_of(report.sums) / 1e9,
@@ -142,41 +143,45 @@ class _Rank:
     def events(self) -> Iterator[Slice]:
         report = self._report
         first = report.steps - len(report.step_ends) + 1
-        for number, (begin, end) in enumerate(pairwise([self._begin, *self._times(report.step_ends)]), first):
+        for number, (begin, end) in enumerate(pairwise([self._begin, *self._to_trace_times(report.step_ends)]), first):
             if self._begin <= begin < end:
-                yield self._slice("steps", "step", "step", begin, end, {"step": number})
-        yield from self._compute()
+                yield self._make_slice("steps", "step", "step", begin, end, {"step": number})
+        yield from self._compute_slices()
         for name, category, row, since, until, *args in report.ranges:
-            begin, end = self._times([since, until])
+            begin, end = self._to_trace_times([since, until])
             if begin >= self._begin:
                 source = "codec" if category == "codec" else "torch"
-                yield self._slice(f"{source} {row}", category, name, begin, end, dict(*args))
+                yield self._make_slice(f"{source} {row}", category, name, begin, end, dict(*args))
         for group in report.groups:
-            yield from self._operations(group)
+            yield from self._operation_slices(group)
         uncertainty = self.about()["clock_uncertainty_us"]
         clock = (
             " (clock not aligned)" if uncertainty is None else f" (clock ± {uncertainty:.0f} µs)" if uncertainty else ""
         )
         yield self._metadata_event("process_name", 0, name=f"rank {report.rank} on {report.host}{clock}")
         yield self._metadata_event("process_sort_index", 0, sort_index=report.rank)
-        for name, row in self._rows.items():
+        for name, row in self._row_ids.items():
             yield self._metadata_event("thread_name", row, name=name)
 
-    def _times(self, moments: Any) -> list[float]:
-        """Converts clock readings to trace times, in multiples of 1/8 µs. Sums of those are exact, which matters
-        because viewers reject a slice that outlasts its parent."""
-        return ((self._shift(np.asarray(moments, np.int64)) - self._origin) // 125 / 8).tolist()
+    def _to_trace_times(self, moments: Any) -> list[float]:
+        """Converts this rank's clock readings to trace times in microseconds, rounded down to multiples of 1/8.
 
-    def _row(self, name: str) -> int:
-        """Returns a row's thread id. It is unique across ranks, since Perfetto merges equal ids of different
-        processes."""
-        return self._rows.setdefault(name, 10_000 * (self._report.rank + 1) + len(self._rows))
+        Such floats add up exactly, which matters because viewers reject a slice that outlasts its parent.
+        """
+        return ((self._clock_alignment(np.asarray(moments, np.int64)) - self._time_origin) // 125 / 8).tolist()
+
+    def _row_id(self, name: str) -> int:
+        """Returns the thread id ("tid") of the trace row `name`.
+
+        The ids are unique across ranks, since Perfetto merges equal ids of different processes.
+        """
+        return self._row_ids.setdefault(name, 10_000 * (self._report.rank + 1) + len(self._row_ids))
 
     def _metadata_event(self, what: str, row: int, **args: Any) -> Slice:
         return {"ph": "M", "name": what, "pid": self._report.rank, "tid": row, "ts": 0, "args": args}
 
-    def _slice(self, row: str, category: str, name: str, begin: float, end: float, args: dict[str, Any]) -> Slice:
-        where = {"pid": self._report.rank, "tid": self._row(row), "ts": begin, "dur": max(end - begin, 0)}
+    def _make_slice(self, row: str, category: str, name: str, begin: float, end: float, args: dict[str, Any]) -> Slice:
+        where = {"pid": self._report.rank, "tid": self._row_id(row), "ts": begin, "dur": max(end - begin, 0)}
         return {"ph": "X", "cat": category, "name": name, **where, "args": args}
 
     def _events_of(self, group: GroupReport) -> np.ndarray:
@@ -185,26 +190,33 @@ class _Rank:
         events = np.concatenate([group.events, unfinished])
         return events[events["started"].argsort(kind="stable")]
 
-    def _compute(self) -> Iterator[Slice]:
-        """Yields slices for the time in which the program is known to have waited for no operation and run no codec."""
+    def _compute_slices(self) -> Iterator[Slice]:
+        """Yields the "compute" slices, in which the program was neither blocked on an operation nor running a codec.
+
+        Periods whose events were dropped get a "dropped" slice instead.
+        """
         events = np.concatenate([self._events_of(group) for group in self._report.groups])
         events = events[events["blocked"] > 0]
-        waits = list(zip(self._times(events["blocked"]), self._times(events["ended"]), strict=True))
+        waits = list(zip(self._to_trace_times(events["blocked"]), self._to_trace_times(events["ended"]), strict=True))
         spans = [each for each in self._report.ranges if each[1:3] == ["codec", PROGRAM]]
-        waits += zip(self._times([each[3] for each in spans]), self._times([each[4] for each in spans]), strict=True)
+        waits += zip(
+            self._to_trace_times([each[3] for each in spans]),
+            self._to_trace_times([each[4] for each in spans]),
+            strict=True,
+        )
         for group in self._report.groups:
-            for begin, end in map(self._times, _gaps(group, self._report.now)):
+            for begin, end in map(self._to_trace_times, _dropped_intervals(group, self._report.now)):
                 waits.append((begin, end))
-                yield self._slice(f"dropped {group.id}", "dropped", "events were dropped", begin, end, {})
+                yield self._make_slice(f"dropped {group.id}", "dropped", "events were dropped", begin, end, {})
         at = self._begin
         for begin, end in [*sorted(waits), (self._end, self._end)]:
             if begin > at:
-                yield self._slice("compute", "compute", "compute", at, begin, {})
+                yield self._make_slice("compute", "compute", "compute", at, begin, {})
             at = max(at, end)
 
-    def _operations(self, group: GroupReport) -> Iterator[Slice]:
+    def _operation_slices(self, group: GroupReport) -> Iterator[Slice]:
         events = self._events_of(group)
-        times = zip(self._times(events["started"]), self._times(events["ended"]), strict=True)
+        times = zip(self._to_trace_times(events["started"]), self._to_trace_times(events["ended"]), strict=True)
         free: dict[str, list[float]] = {"communication": [], "messages": []}  # the time from which each row is free
         rows: dict[int, str] = {}  # by a collective's sequence
         for event, (begin, end) in zip(as_dicts(events, group.codecs, group.transport), times, strict=True):
@@ -216,25 +228,27 @@ class _Rank:
             row = f"{kind} {row_suffix}"
             if kind == "communication":
                 rows[event["sequence"]] = row
-            yield self._slice(row, "communication", name, begin, end, _arguments(event, group))
-            yield from self._phases(event, row, f"codec {row_suffix}", begin, end)
-            self._note_arrows(event, group, self._row(row), begin, end)
+            yield self._make_slice(row, "communication", name, begin, end, _kineto_arguments(event, group))
+            yield from self._phase_slices(event, row, f"codec {row_suffix}", begin, end)
+            self._note_arrows(event, group, self._row_id(row), begin, end)
         transfers = group.transfers
-        for (sequence, *_, peer, incoming), at in zip(transfers.tolist(), self._times(transfers["ended"]), strict=True):
-            here = self._report.rank, self._row(rows.get(sequence, f"communication {group.id}")), at - 1 / 8
+        for (sequence, *_, peer, incoming), at in zip(
+            transfers.tolist(), self._to_trace_times(transfers["ended"]), strict=True
+        ):
+            here = self._report.rank, self._row_id(rows.get(sequence, f"communication {group.id}")), at - 1 / 8
             if incoming:
                 self._arrows.heads.append((("data", group.id, sequence, peer, group.rank), here))
             else:
                 self._arrows.tails["data", group.id, sequence, group.rank, peer] = here
 
-    def _phases(self, event: dict[str, Any], row: str, codec_row: str, at: float, end: float) -> Iterator[Slice]:
-        for phase in _ORDER if event["outcome"] != "under way" else ():
+    def _phase_slices(self, event: dict[str, Any], row: str, codec_row: str, at: float, end: float) -> Iterator[Slice]:
+        for phase in _PHASE_ORDER if event["outcome"] != "under way" else ():
             begin, at = at, min(at + int(event["phases"][phase] * 8e6) / 8, end)
             peer_rank = {"meet": event["late"], "wait": event["awaited"]}.get(phase)
             if at > begin and phase in ("encode", "decode"):
-                yield self._slice(codec_row, "codec", phase, begin, at, {"codec": event["codec"]})
+                yield self._make_slice(codec_row, "codec", phase, begin, at, {"codec": event["codec"]})
             elif at > begin:
-                yield self._slice(
+                yield self._make_slice(
                     row, "phase", phase if peer_rank is None else f"{phase}: rank {peer_rank}", begin, at, {}
                 )
 
@@ -251,7 +265,7 @@ class _Rank:
             self._arrows.heads.append((("arrival", which, event["late"]), (rank, row, met)))
 
 
-def _arguments(event: dict[str, Any], group: GroupReport) -> dict[str, Any]:
+def _kineto_arguments(event: dict[str, Any], group: GroupReport) -> dict[str, Any]:
     inputs, outputs = elements(event["operation"], event["count"], len(group.members))
     peer = {"send": "Dst Rank", "recv": "Src Rank"}.get(event["operation"])
     return {

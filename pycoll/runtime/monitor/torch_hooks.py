@@ -12,9 +12,10 @@ from . import clock
 from .journal import journal
 
 _MAX_OTHER_STEPS = 8  # steps of other optimizers in a row, after which the one that counted is taken to be out of use
-_MOST_RANGES = 1_000_000  # after which no further profile is joined
-_counting = threading.local()
-os.register_at_fork(after_in_child=lambda: vars(_counting).clear())  # A child counts its own optimizer's steps.
+_MAX_PROFILER_EVENTS = 1_000_000  # after which no further profile is joined
+_step_counting_state = threading.local()
+# A child counts its own optimizer's steps.
+os.register_at_fork(after_in_child=lambda: vars(_step_counting_state).clear())
 #: Optimizers whose steps are not the rank's.
 uncounted: weakref.WeakSet[Any] = weakref.WeakSet()
 
@@ -36,11 +37,11 @@ def note_step(optimizer: object, *_: Any) -> None:
         return
     if journal().marks_steps or optimizer in uncounted:
         return
-    counted = _counting.optimizer() if hasattr(_counting, "optimizer") else None
-    if counted is not None and counted is not optimizer and _counting.others < _MAX_OTHER_STEPS:
-        _counting.others += 1
+    counted = _step_counting_state.optimizer() if hasattr(_step_counting_state, "optimizer") else None
+    if counted is not None and counted is not optimizer and _step_counting_state.others < _MAX_OTHER_STEPS:
+        _step_counting_state.others += 1
         return
-    _counting.optimizer, _counting.others = weakref.ref(optimizer), 0
+    _step_counting_state.optimizer, _step_counting_state.others = weakref.ref(optimizer), 0
     journal().step()
 
 
@@ -57,13 +58,15 @@ def _hook_profiler() -> None:
 
 
 def _add_ranges(profile: Any) -> None:
-    if len(journal().ranges) < _MOST_RANGES:
+    if len(journal().ranges) < _MAX_PROFILER_EVENTS:
         journal().ranges += ranges_of(profile) or []
 
 
 def ranges_of(profile: Any) -> list[Any] | None:
-    """Returns a profile's events as [name, category, row, begin, end], in times of clock.now(); None unless it is a
-    profile that has ended."""
+    """Returns the events of a torch profile as [name, category, row, begin, end], with times of clock.now().
+
+    Returns None unless `profile` is a profile that has ended.
+    """
     results = getattr(getattr(profile, "profiler", profile), "kineto_results", None)
     if results is None:
         return None

@@ -12,9 +12,10 @@ Views = dict[int, tuple[Report, GroupReport]]
 class Verdict(NamedTuple):
     """The result of a diagnosis.
 
-    kind: "mismatch", "failure", "silence", "hang", "deadlock", "straggler", "slow codec" or "slow link". ranks: the
-    culprits. operation: "allreduce f32[8] sum (operation 3)"; "" if there was none. sentence: the whole verdict, with
-    the evidence.
+    kind: "mismatch", "failure", "silence", "hang", "deadlock", "straggler", "slow codec" or "slow link".
+    ranks: the culprits.
+    operation: the affected operation, such as "allreduce f32[8] sum (operation 3)"; "" if there was none.
+    sentence: the whole verdict as text, with the evidence.
     """
 
     kind: str

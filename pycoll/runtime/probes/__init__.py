@@ -1,1 +1,1 @@
-"""Measures the links between hosts, and finds the sites."""
+"""Measures the links between hosts, and groups the hosts into sites: sets with fast links inside, slow ones between."""

@@ -12,8 +12,8 @@ import numpy as np
 
 from .tournament import Pair
 
-_PINGS = 10  # The latency is the median of this many pings.
-_TRANSFERS = 3  # The minimum of transfers of one length, so that a busy processor is not taken for a slow link.
+_PINGS_PER_MEDIAN = 10  # The latency is the median of this many pings.
+_MIN_TRANSFERS = 3  # The minimum of transfers of one length, so that a busy processor is not taken for a slow link.
 _FIRST_BYTES, _MOST_BYTES = 16 << 10, 32 << 20
 _BURST_BYTES = 256 << 10  # Fewer bytes may pass a rate limiter at the speed of the wire.
 _STOP, _RECEIVE, _SEND = range(3)  # The lower rank of a pair sends these commands to the other one.
@@ -22,7 +22,9 @@ _STOP, _RECEIVE, _SEND = range(3)  # The lower rank of a pair sends these comman
 class Link(NamedTuple):
     """The measured link between ranks a < b.
 
-    latency: seconds, one way. there, back: bytes a second from a to b, and from b to a.
+    latency: seconds, one way.
+    there: bytes a second from a to b.
+    back: bytes a second from b to a.
     """
 
     a: int
@@ -38,11 +40,13 @@ class Link(NamedTuple):
 
 
 class Effort(NamedTuple):
-    """The time budget of a probe. seconds: its approximate duration; slow and long links take more.
+    """The time budget for measuring one link.
 
-    limit: the seconds within which a direction's transfers should end. If TCP's window is still growing by then, the
-    measured rate is too low. enough: the rate, in bytes a second, above which the measurement stops early. farthest:
-    the longest round trip at which rates are measured; beyond it they are 0.
+    seconds: the approximate duration; links with low bandwidth or high latency take longer.
+    limit: the seconds within which one direction's transfers should end. If TCP's window is still growing by then, the
+        measured rate is too low.
+    enough: the rate, in bytes a second, above which the measurement stops early.
+    farthest: the longest round-trip time at which rates are measured; beyond it they are reported as 0.
     """
 
     seconds: float
@@ -70,12 +74,12 @@ class _LinkEnd:
 
     def __init__(self, comm: Any, peer: int) -> None:
         self.comm, self.peer = comm, peer
-        self._random = np.frombuffer(bytearray(os.urandom(64 << 10)), np.uint8)
+        self._random_buffer = np.frombuffer(bytearray(os.urandom(64 << 10)), np.uint8)
 
     def _random_bytes(self, count: int) -> np.ndarray:
-        if count > self._random.size:
-            self._random = np.resize(self._random, count)
-        return self._random[:count]
+        if count > self._random_buffer.size:
+            self._random_buffer = np.resize(self._random_buffer, count)
+        return self._random_buffer[:count]
 
     def ask(self, command: int, count: int) -> float:
         """Has the peer receive or send `count` bytes, as `command` says, and returns the seconds that this took."""
@@ -98,9 +102,15 @@ class _LinkEnd:
 def _measure_link(end: _LinkEnd, effort: Effort) -> Link:
     first = end.ask(_SEND, 1)  # It may have to connect, or to wait for the other rank.
     trips = [end.ask(_SEND, 1)]
-    while len(trips) < 5 * _PINGS and len(trips) * min(trips) < effort.seconds / 5:
+    while len(trips) < 5 * _PINGS_PER_MEDIAN and len(trips) * min(trips) < effort.seconds / 5:
         trips.append(end.ask(_SEND, 1))
-    latency = min(first, *(statistics.median(trips[i : i + _PINGS]) for i in range(0, len(trips), _PINGS))) / 2
+    latency = (
+        min(
+            first,
+            *(statistics.median(trips[i : i + _PINGS_PER_MEDIAN]) for i in range(0, len(trips), _PINGS_PER_MEDIAN)),
+        )
+        / 2
+    )
     trip = min(first, *trips)
     there, back = (
         _measure_rate(partial(end.ask, direction), trip, effort) if trip <= effort.farthest else 0
@@ -127,5 +137,5 @@ def _measure_rate(transfer: Callable[[int], float], trip: float, effort: Effort)
             return rate
         if times[-1] < wanted and count < _MOST_BYTES:
             count, times = min(_MOST_BYTES, int(count * min(4, 1.5 * wanted / times[-1]))), []
-        elif len(times) >= _TRANSFERS and spent + seconds > 0.4 * effort.seconds:
+        elif len(times) >= _MIN_TRANSFERS and spent + seconds > 0.4 * effort.seconds:
             return rate

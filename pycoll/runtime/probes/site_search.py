@@ -1,8 +1,9 @@
 """Groups hosts into sites by timing a sample of host pairs. All ranks compute the same result from shared data.
 
-Round-trip times divide the hosts into regions, and bandwidths divide each region into sites. So repeated transfers
-avoid the long-distance links. Noise can only make a pair look farther or slower. One good measurement therefore groups
-two hosts together, while several bad ones are needed to separate them.
+A site is a set of hosts with fast links to each other. Round-trip times first divide the hosts into regions, and
+bandwidths then divide each region into sites, so the repeated bandwidth tests avoid long-distance links. Noise can only
+make a pair look farther or slower. One good measurement therefore groups two hosts together, while several bad ones are
+needed to separate them.
 """
 
 import itertools
@@ -44,7 +45,9 @@ class Network(Protocol):
 class Found(NamedTuple):
     """The result of a search for sites.
 
-    site_of: numbers the sites in the order of their first hosts. failure_reason: why the search gave up, if it did.
+    site_of: each host's site index. Sites are numbered in the order of their first hosts.
+    speedup: the ratio of the bandwidth inside sites to that between sites, rounded down to a power of two.
+    failure_reason: why the search gave up, if it did.
     """
 
     site_of: list[int]
@@ -62,29 +65,29 @@ def find_sites(hosts: int, network: Network) -> Found:
 
 class _Search:
     def __init__(self, hosts: int, network: Network) -> None:
-        self._hosts, self._network = hosts, network
-        self._trips: dict[Pair, float] = {}
+        self._host_count, self._network = hosts, network
+        self._round_trips: dict[Pair, float] = {}
         self._links: dict[Pair, Link] = {}
-        self._tries: list[Pair] = []
-        self._idle_tries = Counter[Pair]()
+        self._measured_pairs: list[Pair] = []
+        self._idle_measurement_counts = Counter[Pair]()
 
     def run(self) -> Found:
         self._ping()
-        regions, nearest = self._regions(), min(self._trips.values())
+        regions, nearest = self._regions(), min(self._round_trips.values())
         if nearest > _LONGEST_TIMED_TRIP and not any(regions):
             return Found(regions)
-        self._survey(regions, _SURVEY_ROUNDS if nearest < FAR else 2)
-        for _ in range(12 + 2 * self._hosts.bit_length()):
+        self._survey_bandwidths(regions, _SURVEY_ROUNDS if nearest < FAR else 2)
+        for _ in range(12 + 2 * self._host_count.bit_length()):
             regions = self._regions()
             sites = self._sites(regions)
             if sites == regions or nearest > _LONGEST_TIMED_TRIP:
                 return self._result(regions)
             if self._network.is_late():
                 break
-            if pairs := _in_rounds(_undersampled_pairs(sites, regions, self._tries, 2), 2):
+            if pairs := _schedule_in_rounds(_undersampled_pairs(sites, regions, self._measured_pairs, 2), 2):
                 self._measure(pairs)
             elif pairs := self._outgoing_pairs(sites, regions):
-                self._idle_tries.update(pairs)
+                self._idle_measurement_counts.update(pairs)
                 self._measure(pairs)
             elif self._is_confirmed(sites, regions):
                 return self._result(sites)
@@ -93,58 +96,69 @@ class _Search:
         return self._result(self._regions(), "the rates of the links did not settle in time")
 
     def _ping(self) -> None:
-        """Measures the round trips of a sample of pairs.
+        """Measures the round-trip times of a sample of host pairs.
 
-        Neighbours in rank order often share a site. So those pairs are measured, along with random ones, so that the
-        result does not depend on the order.
+        The sample has all pairs that are adjacent in rank order, since those often share a site. It also has random
+        pairs, so that the result does not depend on the rank order.
         """
-        hosts, rounds = self._hosts, 2 * self._hosts.bit_length()
+        hosts, rounds = self._host_count, 2 * self._host_count.bit_length()
         drawn = list(itertools.islice(tournament(random.Random(hosts).sample(range(hosts), hosts)), rounds))
         pairs = list(dict.fromkeys(itertools.chain(*drawn[:4], itertools.pairwise(range(hosts)), *drawn[4:])))
         for _ in range(_REPEATS):
-            self._trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
-            if not (pairs := _in_rounds(_undersampled_pairs(self._regions(), [0] * hosts, self._trips, 1), rounds)):
+            self._round_trips.update(zip(pairs, self._network.round_trips(pairs), strict=True))
+            if not (
+                pairs := _schedule_in_rounds(
+                    _undersampled_pairs(self._regions(), [0] * hosts, self._round_trips, 1), rounds
+                )
+            ):
                 return
 
-    def _survey(self, regions: list[int], rounds: int) -> None:
-        near = [pair for pair in self._trips if not _crosses(pair, regions)]
+    def _survey_bandwidths(self, regions: list[int], rounds: int) -> None:
+        near = [pair for pair in self._round_trips if not _crosses_groups(pair, regions)]
         if any(regions):  # Each further step would cost the long round trips.
-            self._measure(_in_rounds(near, rounds) + self._pairs_between_regions(regions))
+            self._measure(_schedule_in_rounds(near, rounds) + self._pairs_between_regions(regions))
             return
         for _ in range(rounds // 2):
-            self._measure(_in_rounds(near, 2))
-            joined = _components(self._hosts, (pair for pair in self._links if self._rate(pair) >= _FAST_RATE))
-            near = [pair for pair in near if pair not in self._links and _crosses(pair, joined)]
-            has_seen_enough = max(joined) < self._hosts - 1 and 0 < max(self._sites(regions)) < self._hosts // 2
+            self._measure(_schedule_in_rounds(near, 2))
+            joined = _connected_components(
+                self._host_count, (pair for pair in self._links if self._rate(pair) >= _FAST_RATE)
+            )
+            near = [pair for pair in near if pair not in self._links and _crosses_groups(pair, joined)]
+            has_seen_enough = (
+                max(joined) < self._host_count - 1 and 0 < max(self._sites(regions)) < self._host_count // 2
+            )
             if not near or has_seen_enough or self._network.is_late():
                 return
 
     def _measure(self, pairs: list[Pair]) -> None:
-        self._tries += pairs
+        self._measured_pairs += pairs
         for pair, link in zip(pairs, self._network.links(pairs), strict=True):
             self._links[pair] = link.best(self._links.get(pair, link))
-            self._trips[pair] = min(self._trips.get(pair, math.inf), 2 * link.latency)
+            self._round_trips[pair] = min(self._round_trips.get(pair, math.inf), 2 * link.latency)
 
     def _rate(self, pair: Pair) -> float:
         return _slower_rate(self._links[pair])
 
     def _regions(self) -> list[int]:
-        limit = max(FAR, _GAP_FACTOR * min(self._trips.values()))
-        return _components(self._hosts, (pair for pair, trip in self._trips.items() if trip < limit))
+        limit = max(FAR, _GAP_FACTOR * min(self._round_trips.values()))
+        return _connected_components(
+            self._host_count, (pair for pair, trip in self._round_trips.items() if trip < limit)
+        )
 
     def _pairs_inside(self, groups: list[int]) -> list[Pair]:
         """Returns the measured pairs whose two hosts are in the same group, sorted from slowest to fastest."""
-        return sorted((pair for pair in self._links if not _crosses(pair, groups)), key=self._rate)
+        return sorted((pair for pair in self._links if not _crosses_groups(pair, groups)), key=self._rate)
 
-    def _fastest(self, groups: list[int]) -> dict[int, Pair]:
+    def _fastest_pair_by_group(self, groups: list[int]) -> dict[int, Pair]:
         return {groups[pair[0]]: pair for pair in self._pairs_inside(groups)}
 
     def _sites(self, regions: list[int]) -> list[int]:
         limits = {
-            region: min(self._rate(pair) / _GAP_FACTOR, _FAST_RATE) for region, pair in self._fastest(regions).items()
+            region: min(self._rate(pair) / _GAP_FACTOR, _FAST_RATE)
+            for region, pair in self._fastest_pair_by_group(regions).items()
         }
         fast = (pair for pair in self._pairs_inside(regions) if self._rate(pair) >= limits[regions[pair[0]]])
-        return _components(self._hosts, fast)
+        return _connected_components(self._host_count, fast)
 
     def _pairs_between_regions(self, regions: list[int]) -> list[Pair]:
         """Returns disjoint pairs of hosts from different regions, to be measured in one round.
@@ -153,9 +167,14 @@ class _Search:
         """
         pairs: list[Pair] = []
         busy, seen, sizes = set[int](), set[int](), Counter(regions)
-        for pair in sorted(self._trips, key=lambda pair: sum(sizes[regions[host]] for host in pair)):
+        for pair in sorted(self._round_trips, key=lambda pair: sum(sizes[regions[host]] for host in pair)):
             ends = {regions[host] for host in pair}
-            if len(ends) == 2 and ends - seen and busy.isdisjoint(pair) and self._trips[pair] <= _LONGEST_TIMED_TRIP:
+            if (
+                len(ends) == 2
+                and ends - seen
+                and busy.isdisjoint(pair)
+                and self._round_trips[pair] <= _LONGEST_TIMED_TRIP
+            ):
                 pairs.append(pair)
                 busy.update(pair)
                 seen.update(ends)
@@ -168,20 +187,23 @@ class _Search:
         """
         fastest, done = dict[int, Pair](), Counter[int]()
         for pair in self._pairs_inside(regions):
-            for host in pair if _crosses(pair, sites) else ():
+            for host in pair if _crosses_groups(pair, sites) else ():
                 fastest[sites[host]] = pair
-                done[sites[host]] += self._idle_tries[pair]
+                done[sites[host]] += self._idle_measurement_counts[pair]
         pairs = (fastest[site] for site in sorted(fastest, key=done.__getitem__) if done[site] < _REPEATS)
         # Between regions, to agree on the next step takes longer than to repeat this one.
-        return _in_rounds(pairs, 1)[: 1 + max(sites) // 4] * (_REPEATS if any(regions) else 1)
+        return _schedule_in_rounds(pairs, 1)[: 1 + max(sites) // 4] * (_REPEATS if any(regions) else 1)
 
     def _is_confirmed(self, sites: list[int], regions: list[int]) -> bool:
-        """Measures each multi-site region's fastest pair again, and returns whether it still beats cross-site pairs.
+        """Returns whether the split of regions into sites holds up when measured again.
 
-        Its first result may have come from a rate limiter's burst, or from before the hosts got busy.
+        In each region with several sites, the fastest pair must still be far faster than the pairs between sites. The
+        first measurement may have profited from a rate limiter's burst, or predate a rise in the hosts' load.
         """
-        slow = {regions[pair[0]]: self._rate(pair) for pair in self._pairs_inside(regions) if _crosses(pair, sites)}
-        pairs = [pair for region, pair in self._fastest(regions).items() if region in slow]
+        slow = {
+            regions[pair[0]]: self._rate(pair) for pair in self._pairs_inside(regions) if _crosses_groups(pair, sites)
+        }
+        pairs = [pair for region, pair in self._fastest_pair_by_group(regions).items() if region in slow]
         for _ in range(_REPEATS):
             again = zip(pairs, self._network.links(pairs), strict=True)
             if not (pairs := [pair for pair, link in again if _slower_rate(link) < 2.5 * slow[regions[pair[0]]]]):
@@ -194,10 +216,10 @@ class _Search:
         busy = self._network.busy_hosts()
         if set(sites) != {site for host, site in enumerate(sites) if host not in busy}:
             return Found(
-                [0] * self._hosts, failure_reason="a host seemed slow while other programs kept its processor busy"
+                [0] * self._host_count, failure_reason="a host seemed slow while other programs kept its processor busy"
             )
-        inside = min(map(self._rate, self._fastest(sites).values()))
-        between = max((self._rate(pair) for pair in self._links if _crosses(pair, sites)), default=_ASSUMED_RATE)
+        inside = min(map(self._rate, self._fastest_pair_by_group(sites).values()))
+        between = max((self._rate(pair) for pair in self._links if _crosses_groups(pair, sites)), default=_ASSUMED_RATE)
         return Found(sites, 2.0 ** max(0, math.floor(math.log2(inside / between))), failure_reason)
 
 
@@ -209,11 +231,11 @@ def _slower_rate(link: Link) -> float:
     return min(link.there, link.back)
 
 
-def _crosses(pair: Pair, groups: list[int]) -> bool:
+def _crosses_groups(pair: Pair, groups: list[int]) -> bool:
     return groups[pair[0]] != groups[pair[1]]
 
 
-def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
+def _schedule_in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
     """Returns the pairs that fit into `most` rounds of disjoint pairs, in round order."""
     rounds: list[dict[int, Pair]] = [{} for _ in range(most)]
     for a, b in pairs:
@@ -223,9 +245,13 @@ def _in_rounds(pairs: Iterable[Pair], most: int) -> list[Pair]:
 
 
 def _undersampled_pairs(groups: list[int], regions: list[int], tries: Iterable[Pair], wanted: int) -> list[Pair]:
-    """Returns a pair of hosts to measure for every two groups of a region with fewer than `wanted` measurements.
+    """Returns host pairs to measure, to compare groups of hosts that have too few measurements between them.
 
-    The pairs are spread over each group's hosts, starting with the least measured ones.
+    Two groups of the same region get one pair if they have fewer than `wanted` measurements between them. The pairs are
+    spread over each group's hosts, starting with the least measured ones.
+
+    groups, regions: each host's group index and region index.
+    tries: the pairs measured so far.
     """
     between, load = Counter[frozenset[int]](), Counter[int]()
     for pair in tries:
@@ -246,7 +272,7 @@ def _undersampled_pairs(groups: list[int], regions: list[int], tries: Iterable[P
     return pairs
 
 
-def _components(hosts: int, edges: Iterable[Pair]) -> list[int]:
+def _connected_components(hosts: int, edges: Iterable[Pair]) -> list[int]:
     parent = list(range(hosts))
 
     def root(host: int) -> int:

@@ -11,7 +11,8 @@ from ..environment.link_speed import FASTEST, LinkSpeed
 from .pair_probe import Effort, Link, probe
 
 _PROBE_SECONDS = 0.06
-_BUDGET, _TRIPS_TO_START = 0.36, 4  # The probe of a pair gets so many seconds, which include so many round trips.
+# The probe of a pair gets so many seconds, which include so many round trips.
+_BUDGET_SECONDS, _STARTUP_ROUND_TRIPS = 0.36, 4
 _LONGEST_TRIP = 0.045  # A longer round trip, in seconds, would leave no time for a transfer.
 # In their time, the search and the probe of a pair open TCP's window to at least so many bytes.
 _SEARCH_WINDOW, _PAIR_WINDOW = 200e3, 30e3
@@ -20,8 +21,8 @@ _SEARCH_WINDOW, _PAIR_WINDOW = 200e3, 30e3
 def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -> LinkSpeed:
     """Returns the speed of the slowest link between sites, or between hosts if there is only one site.
 
-    Noise can only make a pair look slower, so each site or host is rated by its fastest outgoing pair. round_trip: in
-    seconds.
+    Noise can only make a pair look slower, so each site or host is rated by its fastest link to another one.
+    round_trip: the round-trip time to put into the result, in seconds.
     """
     group_of = site_of if any(site_of) else range(len(site_of))
     best: dict[int, float] = {}
@@ -33,7 +34,7 @@ def speed_of(links: Iterable[Link], site_of: Sequence[int], round_trip: float) -
 
 
 def probe_pair(group: Group) -> LinkSpeed:
-    """Times the group's pair of ranks and returns the link's speed on all ranks.
+    """Times the link between the two ranks in `group.pair_to_probe`, and returns its speed on all ranks.
 
     Collective. It runs before a communicator owns the transports, so it does not show in events or stats().
     """
@@ -46,7 +47,9 @@ def probe_pair(group: Group) -> LinkSpeed:
         return LinkSpeed.rounded(0, group.round_trip)
     hosts = _BlockingChannel(group.world, group.settings.timeout)
     neighbours = _BlockingChannel(group.node, group.settings.timeout)
-    effort = Effort(_PROBE_SECONDS, (_BUDGET - _TRIPS_TO_START * group.round_trip) / 2, FASTEST, _LONGEST_TRIP)
+    effort = Effort(
+        _PROBE_SECONDS, (_BUDGET_SECONDS - _STARTUP_ROUND_TRIPS * group.round_trip) / 2, FASTEST, _LONGEST_TRIP
+    )
     group.world.compression.set_mode("off")  # The coder would learn from these bytes that nothing shrinks.
     found = np.zeros(2)
     for link in probe(hosts, [(first, second)], effort):
@@ -58,7 +61,7 @@ def probe_pair(group: Group) -> LinkSpeed:
 
 
 class _BlockingChannel:
-    """Blocking messages over a bare transport."""
+    """Blocking send, recv and broadcast directly on a transport, for use before a communicator exists."""
 
     def __init__(self, transport: Any, timeout: float) -> None:
         self._transport, self._timeout, self.rank = transport, timeout, transport.rank
