@@ -12,9 +12,10 @@ from .sampling import Everyone
 
 
 def restore(ledger: Ledger, saved: Entries, present: Mechanism) -> None:
-    """Merges the rounds in a server's state dict into `ledger`, or raises InvalidArgument and changes nothing.
+    """Merges the privacy ledger in a server's state dict into `ledger`.
 
-    A state without a ledger has only counts of rounds, which are assumed to have run with the `present` mechanism.
+    Raises InvalidArgument, and changes nothing, if the saved ledger is damaged or of a newer version. A state dict
+    without a ledger has only counts of rounds, which are assumed to have run with the `present` mechanism.
     """
     if "ledger" in saved.state:
         ledger.merge(counts_in(saved.part("ledger")))
@@ -50,8 +51,9 @@ def spent_epsilon(ledger: Ledger, privacy: Privacy | None, delta: float) -> floa
 
 
 def check_local(method: Method, agreed: Privacy | None, *, has_central_test: bool) -> None:
-    """Raises InvalidArgument if, under Local privacy, the server's method asks clients for more than their updates.
+    """Raises InvalidArgument if the server's method would have clients with Local privacy send data without noise.
 
+    Such data is test metrics or label counts.
     agreed: the privacy that the clients apply.
     """
     if not isinstance(agreed, Local):

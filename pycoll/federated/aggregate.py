@@ -41,7 +41,7 @@ class Aggregate:
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
         """Returns the Accumulator for a round whose clients train from `parameters`.
 
-        By default it keeps all updates, and calls the rule once.
+        The default one keeps all updates, and passes them to __call__() at the end.
         """
         return _StackingAccumulator(self)
 
@@ -66,7 +66,7 @@ class _StackingAccumulator:
 
 
 class RunningMean:
-    """An Accumulator whose memory does not grow with the updates."""
+    """An Accumulator for the weighted mean. It keeps only a running sum, not the updates."""
 
     def __init__(self, count: int) -> None:
         self._total, self._weight = np.zeros(count), 0.0
@@ -101,7 +101,7 @@ class Mean(Aggregate):
         return mean.result()
 
     def accumulator(self, parameters: np.ndarray, round: int) -> Accumulator:
-        """Returns a running mean, which adds each update on arrival, unless a subclass has a rule of its own."""
+        """Returns a running mean, which adds each update on arrival, unless a subclass overrides __call__()."""
         return RunningMean(parameters.size) if type(self).__call__ is Mean.__call__ else _StackingAccumulator(self)
 
 
@@ -145,8 +145,8 @@ class TrimmedMean(Aggregate):
 class Krum(Aggregate):
     """The mean of the `keep` updates that lie closest to their neighbours; unweighted (Blanchard et al. 2017).
 
-    faulty: the faulty clients tolerated per round; the round's size must be at least 2 * faulty + 3. keep: 1 is Krum,
-    more is Multi-Krum.
+    faulty: the number of faulty clients to tolerate per round; a round needs at least 2 * faulty + 3 updates.
+    keep: 1 is Krum, more is Multi-Krum.
     """
 
     faulty: int

@@ -28,12 +28,17 @@ _FLAT_ARRAY_METHODS = ("parameters", "assign", "train", "evaluate", "fisher")
 
 
 class Clients(Protocol):
-    """All clients of a federation, by number. A rank calls train() only for those that it hosts, a party for its own.
+    """All clients of a federation, by number.
 
-    Some methods need more of what TorchClients has: Fisher() needs fisher(); evaluate_every needs evaluate(), and the
-    names of its figures in `metrics`; count_labels needs label_counts(). A method configure(config) gets the values
-    of Federation.run(config=) before the calls of a round. evaluate(client, parameters) returns the number of test
-    samples, and a dict with the mean of each metric.
+    A simulation's rank calls train() only for the clients that it hosts, and a deployed party only for itself.
+
+    Some settings need further members, as TorchClients has them:
+
+    - Fisher() needs fisher().
+    - Method(evaluate_every=) needs `metrics`, with the metrics' names, and evaluate(client, parameters), which returns
+      the number of test samples and a dict with the mean of each metric.
+    - Method(count_labels=) needs label_counts().
+    - configure(config) gets the values of Federation.run(config=) before the other calls of a round.
     """
 
     def __len__(self) -> int: ...
@@ -45,31 +50,34 @@ class Clients(Protocol):
         """Returns the client's number of samples, which is its weight in the mean."""
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """Returns the parameters after local training, in the same form as `parameters` (the client's own copy)."""
+        """Returns the parameters after local training, in the form of `parameters`, which is the client's own copy."""
 
 
 @dataclass
 class TorchClients:
-    """SGD over each client's samples, `epochs` times, in batches of `batch`; with `proximal` above 0, FedProx.
+    """Clients that train a torch model by SGD on their own samples, for `epochs` epochs in batches of `batch`.
 
     data[client]: (inputs, targets), dict(x=, y=), a dict of tensors such as a tokenizer's, a Dataset, or batches of
-    these forms in a DataLoader or a list. A rank needs the data of the clients that it hosts, and a party may give its
-    own alone, as a list of one entry. Batches are moved to the model's device.
+        these forms in a DataLoader or a list. A rank needs the data of the clients that it hosts. A deployed party may
+        give only its own data, as a list of one entry. Batches are moved to the model's device.
     loss: f(model(inputs), targets), the mean over a batch; None if the model returns its loss.
-    proximal: mu of `mu/2 |w - w_received|^2` added to the loss (Li et al. 2020).
-    Unless the data is batched already, batches are cut, for each epoch in turn, from a permutation of
-    ``numpy.random.default_rng([seed, round, client])``; these three also seed torch, NumPy and `random` meanwhile.
-
-    balance: for targets that are class numbers. "logits" adds the logarithm of the client's class frequencies to the
-    model's outputs in training (Menon et al. 2021); "sampling" draws each of its classes equally often.
-    augment: f(inputs, targets) gives the batch to train on. test: for Method(evaluate_every=): like `data`, or one
-    tuple, dict, Dataset or DataLoader for the server to evaluate.
+    proximal: FedProx's mu; `mu/2 |w - w_received|^2` is added to the loss (Li et al. 2020).
+    seed: unless the data is batched already, each epoch's batches are cut from a new permutation, drawn from
+        ``numpy.random.default_rng([seed, round, client])``. The same three numbers seed torch, NumPy and `random` while
+        the client trains.
+    balance: corrects class imbalance, for targets that are class numbers. "logits" adds the logarithm of the client's
+        class frequencies to the model's outputs in training (Menon et al. 2021); "sampling" draws each of the client's
+        classes equally often.
+    augment: f(inputs, targets) gives the batch to train on.
+    test: the test data for Method(evaluate_every=). It has an entry for each client like `data`, or is one tuple, dict,
+        Dataset or DataLoader for the server to evaluate.
     metrics: by name, f(model(inputs), targets) as the mean over a batch; by default the loss and the accuracy.
     optimizer: replaces SGD, and is called as ``optimizer(parameters, lr=lr)`` for each client and round.
+    buffers: maps name patterns of buffers to "average" or "local", such as ``{"*.running_*": "local"}``.
 
     Parameters that require a gradient are exchanged, as float32, or as float64 if any is. BatchNorm's statistics are
-    averaged with them. buffers: "average" or "local" by name pattern, such as ``{"*.running_*": "local"}``. Any other
-    buffer that changes needs it, and so do those statistics under differential privacy.
+    averaged with them. Any other buffer that changes must be named in `buffers`, and under differential privacy so must
+    BatchNorm's statistics.
 
     The statistics of InstanceNorm and the vectors of spectral_norm are averaged too. A layer whose parameters are all
     frozen keeps its statistics, and stays in evaluation mode. Only floating-point buffers can be averaged. A persistent
@@ -321,7 +329,7 @@ class TorchClients:
         return self._evaluate(self._samples_of(self.test if len(self) == 1 else []), client, parameters)
 
     def _evaluate_centrally(self, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
-        """Evaluates the central test set under an unused client number, so the model keeps its own local buffers."""
+        """Evaluates the server's test set under an unused client number, so no client's local buffers are used."""
         return self._evaluate(self._samples_of(self.test), len(self), parameters)
 
     def _evaluate(self, samples: Samples, client: int, parameters: np.ndarray) -> tuple[int, Mapping[str, float]]:
@@ -391,9 +399,9 @@ def is_customized(clients: Any) -> bool:
 
 
 def bind_layout(clients: TorchClients, statistics: str) -> Layout:
-    """Gives the clients a new Layout, which fixes the exchanged tensors according to which are frozen now.
+    """Gives the clients a new Layout, which fixes the tensors to exchange by which parameters are frozen now.
 
-    statistics: the default role of BatchNorm's buffers.
+    statistics: whether BatchNorm's running statistics are by default averaged ("average") or kept per client ("local").
     """
     from .model.buffers import Buffers
     from .model.layout import Layout
@@ -406,7 +414,7 @@ def bind_layout(clients: TorchClients, statistics: str) -> Layout:
 def use_layout(clients: TorchClients, layout: Layout) -> bool:
     """Makes `layout` the clients' current one, since several federations with their own layouts may share the clients.
 
-    Returns whether the clients had it already, with their present model.
+    Returns whether it was their current layout already, and referred to their current model.
     """
     was_current = vars(clients).get("_bound") is layout and layout.model is clients.model
     vars(clients)["_bound"], layout.model = layout, clients.model

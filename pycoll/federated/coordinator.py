@@ -39,11 +39,11 @@ class Coordinator:
     def train(
         self, method: Method, number: int, link: Link, await_missing: Callable[[], list[int]], config: bytes
     ) -> Round:
-        """Trains one round, and returns its last attempt. An attempt that is void (discarded) may be retried.
+        """Trains one round, and returns the Round of its last attempt. A void (discarded) attempt may be retried.
 
         await_missing: called after a void attempt; returns the clients that are available for a retry, if any.
         """
-        random, sample, clients = self._sampler(method, number), method.sample, self.cohort.count
+        random, sample, clients = self._sampling_generator(method, number), method.sample, self.cohort.count
         mechanism, schema = self.mechanism(method), replace(self.schema, method=method)
         record = partial(self.ledger.record_updates, mechanism)
         begin = partial(Round, link, schema, cohort=self.cohort, record=record, config=config)
@@ -65,7 +65,7 @@ class Coordinator:
             self._step(method, update, report)
         return round
 
-    def _sampler(self, method: Method, number: int) -> np.random.Generator:
+    def _sampling_generator(self, method: Method, number: int) -> np.random.Generator:
         """Returns the random generator that samples a round's clients.
 
         Privacy amplification needs samples that are secret and independent, also in a repeated round.

@@ -1,4 +1,4 @@
-"""Runs a user's aggregation rule or server optimizer on arrays that include the shared frozen weights."""
+"""Runs a user's aggregation rule or server optimizer on full arrays, with the frozen weights that rounds omit."""
 
 import numpy as np
 
@@ -15,7 +15,7 @@ def accumulator_of(rule: Aggregate, model: SharedModel, parameters: np.ndarray, 
     # The model of Distill needs the clients' frozen weights, whichever it was built with.
     is_distilled = isinstance(rule, Distill) and model.base and model.shows_frozen and not model.has_frozen
     if is_distilled or (model.kept and _is_custom(rule, "__call__", "accumulator")):
-        return _WithFrozen(rule, model, parameters, round)
+        return _AccumulatorWithFrozen(rule, model, parameters, round)
     return rule.accumulator(parameters, round)
 
 
@@ -28,8 +28,8 @@ def step_of(optimizer: FedAvg, model: SharedModel, parameters: np.ndarray, updat
     return _exchanged_part(optimizer, model, stepped, base.added_to(parameters))
 
 
-class _WithFrozen:
-    """An accumulator that passes a rule each update with zeros in place of the frozen weights."""
+class _AccumulatorWithFrozen:
+    """Wraps an aggregation rule's accumulator, and inserts zeros for the frozen weights into each update."""
 
     def __init__(self, rule: Aggregate, model: SharedModel, parameters: np.ndarray, round: int) -> None:
         assert model.layout and model.base
@@ -45,13 +45,14 @@ class _WithFrozen:
 
 
 def _is_custom(rule: object, *methods: str) -> bool:
-    """Returns whether user code defines one of these methods of the rule."""
+    """Returns whether user code defines one of these methods of `rule`, an aggregation rule or a server optimizer."""
     return any(not getattr(type(rule), name).__module__.startswith(f"{__package__}.") for name in methods)
 
 
 def _exchanged_part(rule: object, model: SharedModel, result: np.ndarray, unchanged: np.ndarray) -> np.ndarray:
-    """Returns the part of a rule's result that is sent to clients.
+    """Returns the result of an aggregation rule or server optimizer without the frozen weights.
 
+    Warns if the result changes frozen weights, and raises InvalidArgument if it has the wrong shape.
     unchanged: a result that would leave the frozen weights as they are.
     """
     assert model.layout

@@ -64,17 +64,19 @@ class Federation:
     resume from a `state_dict`, or from a file of `save`.
 
     deployment: a Server or a Party, which gives this process that role, without a communicator; by default the one that
-    `pycoll federate` has set. `parties` then has the server's names of the clients, by number.
+        `pycoll federate` has set. On a Server, the attribute `parties` then lists the clients' names, by client number.
 
-    frozen: for the frozen weights in the flat array of TorchClients. With "shared", the federation keeps a copy, sends
-    it once to the processes whose frozen weights differ, and saves it. With "local", they belong to each model. With
-    "average", they travel and change like all weights. The default is "shared", or "local" for clients with `optimizer`
-    or without `loss`. Only with "average" may they be trained or unfrozen later.
+    frozen: how to treat the frozen weights in the flat array of TorchClients. With "shared", the federation keeps a
+        copy, sends it once to the processes whose frozen weights differ, and saves it. With "local", each process's
+        model keeps its own. With "average", they are exchanged and updated like all weights. The default is "shared",
+        or "local" for clients with `optimizer` or without `loss`. Only with "average" may they be trained or unfrozen
+        later.
 
-    With "shared" or "local", noise, codecs and the server's rule leave frozen weights unchanged. The arrays of a custom
-    Aggregate or server optimizer have them, but not with "local". Shared ones that the program writes to `parameters`
-    between runs are sent once. If the program trains them in the model, or changes them on only some clients, the next
-    round restores them. After any other change, such as loading a base model late, it warns and takes the new ones.
+    With "shared" or "local", noise, codecs and aggregation leave frozen weights unchanged. The arrays that a custom
+    Aggregate or server optimizer gets include them, except with "local". Shared frozen weights that the program writes
+    to `parameters` between runs are sent once. If the program trains them in the model, or changes them on only some
+    clients, the next round restores them. After any other change, such as loading a base model late, the federation
+    warns and adopts the new values.
 
     What is exchanged is settled at construction and when a checkpoint is loaded, so load one with other frozen weights
     between runs. Frozen weights travel in every round if they did in that checkpoint, or if the ranks freeze different
@@ -95,7 +97,7 @@ class Federation:
         self.method = method or Method()
         self._deployment = deployment = deployment_of(deployment, 1 if comm is None else comm.size)
         self._comm: Any = comm
-        self._checked: Method | None = None
+        self._validated_method: Method | None = None
         self.parties = list(deployment.parties) if isinstance(deployment, Server) else []
         if deployment:
             if self.method.privacy and not deployment.state:
@@ -121,7 +123,7 @@ class Federation:
             self._has_summaries = comm.size == 1 or len(set(comm.allgather_object(self._schema.summaries))) == 1
             self._model.compare(comm, server)
         self.round = 0  # the next one
-        self._goal = 0  # the round up to which the program has called run(); a deployed process may be further
+        self._target_round = 0  # the round up to which the program has called run(); a deployed process may be further
         self._ledger = Ledger()
         self._host = Host(clients, self._schema)
         self._global = GlobalModel(self._schema, self._model.completed(initial), is_server=self.is_server)
@@ -144,16 +146,18 @@ class Federation:
         self._is_remote = bool(deployment) or self._size > 1  # whether clients train in other processes
         self._steering = Steering(clients, is_remote=self._is_remote)
         self._config: Config | Callable[[int], Config] | None = None  # of the present run
-        self._runs, self._is_stopping = 0, False
-        self._rounded_evaluation: Round | None = None  # the last round, if its clients evaluated a rounded model
+        self._run_count, self._is_stopping = 0, False
+        # the last round, if its clients evaluated a rounded model
+        self._quantized_evaluation_round: Round | None = None
         self._model.note_weights()
 
     @property
     def parameters(self) -> np.ndarray:
         """The last round's result, in the form of the clients' parameters(). After run(), all ranks have it.
 
-        The next round starts from what the server's program assigns or writes to it, and the server's optimizer keeps
-        its momentum. It keeps its frozen weights when the model's change, so assign() undoes local fine-tuning.
+        If the program on the server assigns or writes to this array, the next round starts from the new values, and the
+        server's optimizer keeps its momentum. Shared frozen weights in the array do not follow changes to the model, so
+        ``clients.assign(federation.parameters)`` undoes local fine-tuning.
         """
         return self._global.shown()
 
@@ -163,13 +167,13 @@ class Federation:
 
     def _check_method(self) -> None:
         """Validates the method if it has changed, since a program may give the server another one between rounds."""
-        if self.method is self._checked:
+        if self.method is self._validated_method:
             return
         if self.is_server:
             check_local(self.method, self._schema.method.privacy, has_central_test=self._has_central_test)
         if self._deployment:
             check_deployed(self.method, self._schema.method.privacy)
-        self._checked = self.method
+        self._validated_method = self.method
 
     def _prepare(self, clients: Clients, count: int, frozen: str | None) -> np.ndarray:
         """Sets up the shared model and the schema, and returns the initial parameters."""
@@ -194,19 +198,19 @@ class Federation:
         """Trains for `rounds` more rounds. Collective. Returns the reports on the server; other ranks get none.
 
         on_round: called by the server after each round, when `parameters` holds that round's result. An exception in
-        it, or in a client's training, ends the run on all ranks. If it sets the clients' lr, epochs, batch or proximal,
-        the value is sent as if it were in `config`. Setting another of their attributes raises InvalidArgument if they
-        train in other processes. With a downlink codec, it sees the metrics of the quantized model, but the last report
-        of a run is of the exact one.
-
+            it, or in a client's training, ends the run on all ranks. If it sets the clients' lr, epochs, batch or
+            proximal, the value is sent as if it were in `config`. Setting another attribute of the clients raises
+            InvalidArgument if they train in other processes. With a downlink codec, reports have the metrics of the
+            quantized model, except that a run's last report has those of the exact model.
         config: plain values that the server sends with each round, or a function of the round's number that returns
-        them. "lr", "epochs", "batch" and "proximal" set those of the built-in clients; their configure() gets others.
+            them. "lr", "epochs", "batch" and "proximal" set these attributes of the built-in clients. Other keys are
+            passed to the clients' configure().
 
         A deployed server that is started again counts the rounds in its state as done, and a party answers until the
         server's run ends. An exception ends only the process that it is raised in.
         """
-        self._goal += check_whole("Federation.run", "rounds", rounds, 0)
-        self._config, self._runs, self._is_stopping = config, self._runs + bool(rounds), False
+        self._target_round += check_whole("Federation.run", "rounds", rounds, 0)
+        self._config, self._run_count, self._is_stopping = config, self._run_count + bool(rounds), False
         if self._journal and rounds:
             self._resume(self._journal)
         if (edited := self._global.take_writes()) is not None:
@@ -232,10 +236,10 @@ class Federation:
             self._model.check_loaded(self._global.rounded, is_first=not self.round)
             return self._serve_parties(self._journal, on_round)
         if self._client:
-            if self.round < self._goal:
+            if self.round < self._target_round:
                 self.round, parameters = self._client.take_part(self.round)
                 self._global.receive(parameters)
-                self._goal = min(self._goal, self.round)  # The server may have stopped early.
+                self._target_round = min(self._target_round, self.round)  # The server may have stopped early.
             return []
         try:
             self._agree_on_round()
@@ -252,10 +256,11 @@ class Federation:
             raise
 
     def epsilon(self, delta: float) -> float:
-        """Returns the privacy budget spent so far, as the epsilon of (epsilon, delta). It never falls.
+        """Returns the privacy budget spent so far, as the epsilon of (epsilon, delta). It never decreases.
 
-        It composes the rounds as they ran, and is infinite after one without privacy. The server's holds for every
-        client. A party's covers the updates that it has sent. Other ranks raise InvalidArgument.
+        Each round counts with the noise and sampling rate that it ran with, so epsilon is infinite after a round
+        without privacy. On the server, the result holds for every client. On a party, it covers the updates that the
+        party has sent. Other ranks raise InvalidArgument.
         """
         if not (self.is_server or self._client):
             raise InvalidArgument(
@@ -267,9 +272,9 @@ class Federation:
         return spent_epsilon(self._ledger, self.method.privacy, delta)
 
     def stats(self) -> dict[str, int]:
-        """Returns this rank's communicator statistics (see ``comm.stats``); none if deployed.
+        """Returns this rank's communicator statistics (see ``comm.stats``), or {} in a deployment.
 
-        A Report has more detail.
+        Each round's Report has more detail.
         """
         return {} if self._deployment else self._comm.stats()
 
@@ -278,7 +283,11 @@ class Federation:
         return self.state_dict() if self.is_server else None
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's state between rounds: the server's, and the residuals of the clients that it hosts."""
+        """Returns this rank's state between rounds, for load_state_dict().
+
+        The server's includes the optimizer and the privacy ledger. A rank that hosts clients adds their error-feedback
+        residuals.
+        """
         return self._state(stored)
 
     def _state(
@@ -298,12 +307,14 @@ class Federation:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round. With
-        error feedback each rank loads its own, or warns (RuntimeWarning) that its clients' residuals are lost.
-        The state's privacy ledger is merged with this federation's, so an older checkpoint gives no budget back.
-        The model needs the state's tensors by name, and the same other parameters, which may have been unfrozen since.
+        """Resumes from a state_dict(). Call it on the server; other ranks get what they need in the first round.
 
-        Raises InvalidArgument, and changes nothing, for a state that is damaged, newer, or of another model.
+        With error feedback, each rank must load its own state dict, or it warns (RuntimeWarning) that its clients'
+        residuals are lost. The saved privacy ledger is merged with this federation's, so an older checkpoint gives no
+        budget back.
+        The model must have each saved tensor under the same name. Its other parameters must have the values that they
+        had at the time of saving, but may have been unfrozen since.
+        Raises InvalidArgument, and changes nothing, for a state dict that is damaged, newer, or of another model.
         """
         state = self._model.lifted(lift_federation(Entries("Federation", state, self._rank).versioned().state))
         saved = Entries("Federation", state, self._rank)
@@ -324,7 +335,7 @@ class Federation:
             self._coordinator.cohort.is_wide = is_wide
         elif "party_ledger" in state:
             self._ledger.merge(counts_in(saved.part("party_ledger")))
-        self.round, self._goal, self._coordinator.asked = round, round, rounds
+        self.round, self._target_round, self._coordinator.asked = round, round, rounds
         self._global.load(entry, parameters, moments)
         self._host.residuals = {client: self._model.padded(each, entry.sizes) for client, each in residuals.items()}
 
@@ -339,8 +350,8 @@ class Federation:
     def load(self, path: str | os.PathLike[str], *, encrypt: Encrypt = None) -> int:
         """Resumes from a file of save(), as load_state_dict() does, and returns the next round. Not collective.
 
-        Raises InvalidArgument, and changes nothing, if the file is missing or damaged, has another key, is plain
-        although a key is given, or is a host's while this rank is the server.
+        Raises InvalidArgument, and changes nothing, if the file is missing or damaged, is encrypted with another key,
+        or is unencrypted although a key is given; and on the server, if another rank saved it as a host of clients.
         """
         state = read_state(Path(path), keys := Keys("Federation.load", encrypt), self._rank)
         if "server" in state:
@@ -364,9 +375,9 @@ class Federation:
         return [self._rank, self._size, int(self._server)]
 
     def _agree_on_round(self) -> None:
-        """Adopts the server's round, collectively, if the method has error feedback.
+        """Adopts the server's round number, collectively, if the method has error feedback.
 
-        A host at another round has not loaded the right residuals, so it warns and drops its own.
+        A rank that was at another round has not loaded the right residuals, so it warns and drops the ones that it has.
         """
         if self.method.codec and self.method.feedback:
             round = int(self._comm.broadcast(np.array([self.round]), self._server)[0])
@@ -407,7 +418,7 @@ class Federation:
         return reports
 
     def _call_on_round(self, on_round: Callable[[Report], Any], report: Report) -> None:
-        """Calls on_round, and applies its changes.
+        """Calls on_round, and adopts what it has changed in the parameters or the clients' settings.
 
         Raises InvalidArgument for a change that cannot reach the clients.
         """
@@ -432,13 +443,13 @@ class Federation:
             )
 
     def _resume(self, journal: Journal) -> None:
-        goal, file = self._goal, self._frozen_file
-        self._goal = journal.resume(
-            lambda state: self.load_state_dict(file.complete(state) if file else state), self._runs, goal
+        goal, file = self._target_round, self._frozen_file
+        self._target_round = journal.resume(
+            lambda state: self.load_state_dict(file.complete(state) if file else state), self._run_count, goal
         )
 
     def _serve_parties(self, journal: Journal, on_round: Callable[[Report], Any] | None) -> list[Report]:
-        goal, reports, on_round = self._goal, [], on_round and partial(self._call_on_round, on_round)
+        goal, reports, on_round = self._target_round, [], on_round and partial(self._call_on_round, on_round)
         if self.round > goal:
             return []
         with journal.gateway() as gateway:
@@ -453,15 +464,15 @@ class Federation:
                 reports += journal.announce(on_round)
             if self.round < goal:
                 self._evaluate_exactly()
-                journal.note_stop(self._state(is_long=False), self._runs, goal)
-                self._goal = self.round
+                journal.note_stop(self._state(is_long=False), self._run_count, goal)
+                self._target_round = self.round
             gateway.stop(self.round, self._global.rounded)
         return reports
 
     def _evaluate_exactly(self) -> None:
         """Evaluates the unquantized model after stop(), so that the last report is of the model that run() returns."""
-        if round := self._rounded_evaluation:
-            self._rounded_evaluation = None
+        if round := self._quantized_evaluation_round:
+            self._quantized_evaluation_round = None
             round.evaluate(self._global.rounded, is_last=True)
 
     def _run_round(self, link: Link, await_missing: Callable[[], list[int]] = list, *, is_last: bool) -> Report:
@@ -473,13 +484,13 @@ class Federation:
         if self.method.count_labels and self.round == 0:
             round.count_labels()
         self.round += 1
-        self._rounded_evaluation = None
+        self._quantized_evaluation_round = None
         if self.method.evaluate_every and self.round % self.method.evaluate_every == 0:
             if self._has_central_test:
                 report.metrics = self._host.evaluate_centrally(self._global.rounded)
             else:
                 round.evaluate(self._global.rounded, is_last=(is_last := is_last or self._is_stopping))
-                self._rounded_evaluation = round if self.method.downlink and not is_last else None
+                self._quantized_evaluation_round = round if self.method.downlink and not is_last else None
         report.sent, report.received = link.sent - sent, link.received - received
         report.seconds = time.monotonic() - begin
         return report

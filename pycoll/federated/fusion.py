@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 class Fisher(Aggregate):
     """Fisher-weighted merging (Matena and Raffel 2022): each parameter follows the clients that it matters most to.
 
-    A client's weight for a parameter is its samples times (its Fisher information + damping). Clients estimate that
-    from at most `samples` of theirs, and send it uncompressed with their update. A large `damping` gives the mean.
+    A client's weight for a parameter is its sample count times (its Fisher information + damping). Each client
+    estimates the Fisher information from at most `samples` samples, and sends it uncompressed with its update. A large
+    `damping` gives the mean.
     """
 
     samples: int = 100
@@ -56,11 +57,13 @@ class _FisherMean:
 
 @dataclass(frozen=True, eq=False)
 class Distill(Aggregate):
-    """Ensemble distillation (FedDF, Lin et al. 2020): the server trains the clients' mean to predict as they do.
+    """Ensemble distillation (FedDF, Lin et al. 2020): the server trains the averaged model to predict like the clients.
 
-    model: a classifier like the clients', which is copied. inputs: unlabelled samples at the server; others may give
-    None. Each round takes `steps` of Adam on batches of `batch`, with a learning rate that falls from `lr` as a cosine.
-    The target is the softmax of the clients' mean logits over `temperature`; each client with samples counts alike.
+    Each round takes `steps` steps of Adam on batches of `batch`, with a learning rate that falls from `lr` as a cosine.
+    The target is softmax(the clients' mean logits / temperature); each client with samples has the same weight.
+
+    model: a classifier like the clients', which is copied.
+    inputs: unlabelled samples at the server; other processes may give None.
     """
 
     model: torch.nn.Module = field(repr=False)
@@ -106,8 +109,8 @@ class _Distillation:
         self._random = np.random.default_rng([rule.seed, round])
         rows = self._random.permutation(len(rule.inputs))[: rule.steps * rule.batch]
         self._inputs = rule.inputs[torch.from_numpy(rows)].to(next(rule.model.parameters()).device)
-        self._mean, self._teachers = RunningMean(parameters.size), 0
-        self._logits: Any = 0
+        self._mean, self._teacher_count = RunningMean(parameters.size), 0
+        self._logit_sum: Any = 0
 
     def add(self, update: np.ndarray, weight: int) -> None:
         import torch
@@ -120,7 +123,7 @@ class _Distillation:
         with torch.no_grad():
             logits = torch.cat([logits_of(model(batch)) for batch in self._inputs.split(self._rule.batch)])
         if weight and logits.isfinite().all():
-            self._logits, self._teachers = self._logits + logits.double(), self._teachers + 1
+            self._logit_sum, self._teacher_count = self._logit_sum + logits.double(), self._teacher_count + 1
 
     def result(self) -> np.ndarray:
         import torch
@@ -129,12 +132,12 @@ class _Distillation:
         from .model.steps import Weights
 
         rule, mean = self._rule, self._mean.result()
-        if not self._teachers or not is_finite(mean):
+        if not self._teacher_count or not is_finite(mean):
             return mean
         self._student.assign((self._parameters + mean).astype(self._parameters.dtype))
         model, weights = self._student.model, Weights(self._layout)
         self._layout.buffers.start_training(model, rule.batch)
-        targets = (self._logits / (self._teachers * rule.temperature)).softmax(1)
+        targets = (self._logit_sum / (self._teacher_count * rule.temperature)).softmax(1)
         optimizer = torch.optim.Adam(weights.masters.values(), rule.lr)
         with seeded(model, rule.seed, self._round), torch.enable_grad():
             for step in range(rule.steps):

@@ -27,24 +27,25 @@ class GlobalModel:
         self.rounded = parameters
         self.exact = parameters.astype(np.float64) if is_server else parameters
         self.optimizer = copy.deepcopy(schema.method.optimizer)  # Federations must not share its state.
-        self._shown: np.ndarray | None = None  # `rounded` with frozen weights, if the program has asked for it
-        self._shown_digest: int | None = None  # of the local frozen weights in `_shown`, unless that was assigned
-        self._is_lent = False  # The program may have written to `rounded`.
+        self._user_array: np.ndarray | None = None  # `rounded` with frozen weights, if the program has asked for it
+        # The digest of the local frozen weights in `_user_array`, unless that was assigned
+        self._user_frozen_digest: int | None = None
+        self._user_may_have_written = False  # The program may have written to `rounded`.
 
     def shown(self) -> np.ndarray:
-        """Returns the parameters as the program sees them, in the form of the clients' parameters()."""
-        model, self._is_lent = self._model, True
+        """Returns the array for Federation.parameters, in the form of the clients' parameters(). It may be modified."""
+        model, self._user_may_have_written = self._model, True
         if not (model.base and model.shows_frozen) or self.rounded.size == max(model.lengths()):
             return self.rounded
         if not model.is_shared:  # The model's frozen weights may have changed since the last access.
-            self._merge_shown()
-        if self._shown is None:
-            self._shown = model.base.added_to(self.rounded)
-            self._shown_digest = None if model.is_shared else self._digest_of_frozen(self._shown)
-        return self._shown
+            self._merge_user_array()
+        if self._user_array is None:
+            self._user_array = model.base.added_to(self.rounded)
+            self._user_frozen_digest = None if model.is_shared else self._digest_of_frozen(self._user_array)
+        return self._user_array
 
     def assign(self, parameters: np.ndarray) -> None:
-        """Sets the parameters from an array in the form of shown(). Raises InvalidArgument."""
+        """Sets the parameters from an array like that of shown(). Raises InvalidArgument for a wrong shape or dtype."""
         array = np.asarray(parameters)
         taken = self._model.completed(array) if array.ndim == 1 and array.dtype.kind in "fiu" else None
         if taken is None or taken.size != self._schema.count:
@@ -52,49 +53,53 @@ class GlobalModel:
                 f"Federation.parameters: got {array.dtype}{list(array.shape)}, wanted a flat array of "
                 f"{self.shown().size} numbers as the clients' parameters() gives it"
             )
-        self.rounded, self._is_lent = np.ascontiguousarray(taken, self._schema.dtype), True
-        self._shown, self._shown_digest = array if array.size > taken.size else None, None
+        self.rounded, self._user_may_have_written = np.ascontiguousarray(taken, self._schema.dtype), True
+        self._user_array, self._user_frozen_digest = array if array.size > taken.size else None, None
 
     def written(self) -> np.ndarray:
         """Returns the exchanged parameters, including any writes of the user's program to the result of shown()."""
-        return self.rounded if self._shown is None else self._model.exchanged(self._shown)
+        return self.rounded if self._user_array is None else self._model.exchanged(self._user_array)
 
     def receive(self, parameters: np.ndarray) -> None:
         """Replaces the parameters with the server's result."""
-        self.exact, self.rounded, self._shown = parameters, parameters, None
+        self.exact, self.rounded, self._user_array = parameters, parameters, None
 
     def step(self, update: np.ndarray, scratch: np.ndarray | None) -> bool:
         """Applies an update with finite_step(), and returns whether a step was taken."""
         if stepped := finite_step(self.optimizer, self.exact, update, self._schema, scratch):
-            (self.exact, self.rounded), self._shown, self._is_lent = stepped, None, False
+            (self.exact, self.rounded), self._user_array, self._user_may_have_written = stepped, None, False
         return bool(stepped)
 
     def take_writes(self) -> np.ndarray | None:
-        """Copies into `exact` what the user's program on the server has written to the parameters.
+        """Copies into `exact` what the user's program on the server has written to Federation.parameters.
 
-        Returns the program's array if its shared frozen weights differ from the federation's, and otherwise None.
+        Returns that array if the program has changed shared frozen weights in it, and otherwise None.
         """
-        kept, shown = self._model.kept, self._merge_shown()
-        if self._is_lent and self._is_server:
-            self.exact = self._with_writes(self.rounded)
+        kept, shown = self._model.kept, self._merge_user_array()
+        if self._user_may_have_written and self._is_server:
+            self.exact = self._exact_with_user_writes(self.rounded)
         return shown if self._is_server and shown is not None and kept and kept.differ_from(shown) else None
 
     def follow_layout(self) -> None:
-        """Adds the frozen weights to the arrays, if another process has made them part of the exchange."""
+        """Extends the parameters and optimizer state by the frozen weights, if rounds now exchange these too."""
         if self.exact.size != self._schema.count:
-            self._convert()
+            self._convert_to_current_layout()
 
-    def _with_writes(self, rounded: np.ndarray) -> np.ndarray:
-        """Returns `exact` with the program's writes. Unwritten elements keep their float64 precision."""
+    def _exact_with_user_writes(self, rounded: np.ndarray) -> np.ndarray:
+        """Returns `exact` with the elements that the user's program has overwritten in `rounded`.
+
+        The other elements keep their float64 precision.
+        """
         is_written = self.exact.astype(rounded.dtype, copy=False) != rounded
         return np.where(is_written, rounded, self.exact) if is_written.any() else self.exact
 
-    def _merge_shown(self) -> np.ndarray | None:
-        model, shown, self._shown = self._model, self._shown, None
+    def _merge_user_array(self) -> np.ndarray | None:
+        model, shown, self._user_array = self._model, self._user_array, None
         if shown is not None:
             self.rounded = model.exchanged(shown).astype(self._schema.dtype, copy=False)
             differs = self._is_server and model.base and not model.is_shared and model.base.differ_from(shown)
-            if differs and self._shown_digest != self._digest_of_frozen(shown):  # Otherwise the model was changed.
+            # With an equal digest, it was the model that changed, not the array.
+            if differs and self._user_frozen_digest != self._digest_of_frozen(shown):
                 raise InvalidArgument(
                     "Federation.parameters: it has got other frozen weights, but local ones belong to the model; "
                     "wanted clients.assign() of the same array in each process, or Federation(frozen='shared')"
@@ -109,7 +114,7 @@ class GlobalModel:
             digest = zlib.crc32(np.ascontiguousarray(long[spans[name]]).data, digest)
         return digest
 
-    def _convert(self, sizes: Sizes = None) -> None:
+    def _convert_to_current_layout(self, sizes: Sizes = None) -> None:
         model = self._model
         self.exact, self.rounded = model.completed(self.exact, sizes), model.completed(self.rounded, sizes)
         self.optimizer.state = {name: model.padded(each, sizes) for name, each in self.optimizer.state.items()}
@@ -119,17 +124,19 @@ class GlobalModel:
     def state(
         self, residuals: dict[int, np.ndarray], convert: Callable[[Any], Any], *, is_long: bool
     ) -> dict[str, Any]:
-        """Returns the model's entries of a state dict.
+        """Returns the entries "parameters", "optimizer", "residuals" and, for a torch model, "model" of a state dict.
 
-        is_long: whether to include the frozen weights that the federation keeps. convert: is applied to each array.
+        convert: is applied to each array.
+        is_long: whether to include the shared frozen weights, which rounds do not exchange.
         """
         model, exact = self._model, self.exact
-        if self._is_lent and (written := self.written()).size == exact.size:
-            exact = self._with_writes(written)
+        if self._user_may_have_written and (written := self.written()).size == exact.size:
+            exact = self._exact_with_user_writes(written)
         if is_long and model.layout and model.kept:
             parameters, fitted = model.kept.added_to(np.asarray(exact, np.float64)), model.layout.widened
-            if self._is_server and self._shown is not None:  # The program may have written to the frozen weights too.
-                layout, shown = model.layout, self._shown.astype(np.float64)
+            # The program may have written to the frozen weights too.
+            if self._is_server and self._user_array is not None:
+                layout, shown = model.layout, self._user_array.astype(np.float64)
                 parameters = layout.converted(exact, layout.sizes(layout.names), shown, layout.with_frozen)
         else:
             parameters, fitted, is_long = model.completed(np.asarray(exact, np.float64)), model.padded, False
@@ -141,7 +148,7 @@ class GlobalModel:
         }
 
     def read(self, saved: Entries) -> tuple[ModelEntry, np.ndarray, dict[str, np.ndarray]]:
-        """Parses a state into the arguments of load(). Raises InvalidArgument if it is damaged or of another model."""
+        """Parses a state dict into load()'s arguments. Raises InvalidArgument if it is damaged or of another model."""
         parameters, count = saved.array("parameters").astype(np.float64, copy=False), self.exact.size
         if self._model.kept and parameters.size == count and ModelEntry.is_long(saved):
             parameters = self._model.kept.added_to(parameters)  # A program has put in only the trained weights.
@@ -155,6 +162,6 @@ class GlobalModel:
         entry.make_room(self._model, parameters)
         if entry.is_averaged and not self._schema.method.privacy:  # Noise would ruin those that nobody trains.
             self._model.average_frozen("the state has them")
-        self.exact, self.rounded, self._shown = parameters, parameters.astype(self._schema.dtype), None
+        self.exact, self.rounded, self._user_array = parameters, parameters.astype(self._schema.dtype), None
         self.optimizer.state = moments
-        self._convert(entry.sizes)
+        self._convert_to_current_layout(entry.sizes)

@@ -36,7 +36,7 @@ class Host:
         self._clients, self._schema, self._method, self._dtype = clients, schema, schema.method, schema.dtype
         self.residuals: dict[int, np.ndarray] = {}
         self._training = Training(clients, schema)
-        self._secure: SecureClients  # the state of the secure sum in progress
+        self._secure_clients: SecureClients  # the state of the secure sum in progress
 
     def serve(self, link: HostLink) -> tuple[int, np.ndarray]:
         """Answers requests until the server stops. Returns the server's next round, and the final parameters."""
@@ -59,7 +59,7 @@ class Host:
 
             settings = self._schema.secure(request.topic)
             assert settings is not None
-            self._secure = SecureClients(settings, request.round)
+            self._secure_clients = SecureClients(settings, request.round)
         has_vector = request.kind in (Kind.PLAIN, Kind.MASKED)
         if has_vector and request.config:
             configure(self._clients, request.config)
@@ -71,20 +71,20 @@ class Host:
             elif has_vector:
                 self._fill_vector(reply, request, blob)
             elif request.kind == Kind.KEYS:
-                reply.body = self._secure.keys(client)
+                reply.body = self._secure_clients.keys(client)
             elif request.kind == Kind.SHARES:
-                reply.body = self._secure.shares(client, request.common)
+                reply.body = self._secure_clients.shares(client, request.common)
             else:
-                reply.body = self._secure.reveal(client, request.common)
+                reply.body = self._secure_clients.reveal(client, request.common)
             yield reply
 
     def _fill_vector(self, reply: Reply, request: Request, blob: np.ndarray) -> None:
         client, schema = reply.client, self._schema.with_form(request.form)
         if request.topic == Topic.UPDATE:
-            vector = self._update(client, request.round, schema.parameters_in(request.common))
+            vector = self._compute_update(client, request.round, schema.parameters_in(request.common))
             weight = 1 if self._method.privacy else self._clients.samples(client)
         elif request.topic == Topic.METRICS:
-            vector, weight = self._metrics(schema, schema.parameters_in(request.common), client)
+            vector, weight = self._evaluate_client(schema, schema.parameters_in(request.common), client)
         else:
             classes = self._method.count_labels
             vector, weight = shaped(client, "counted labels", self._clients.label_counts(client, classes), classes), 1
@@ -97,20 +97,23 @@ class Host:
             if request.topic == Topic.UPDATE:  # The server cannot bound what is masked.
                 vector, weight = bounded_update(self._method, vector), bounded_samples(self._method, weight)
             try:
-                reply.body = self._secure.masked(client, blob, vector, weight)
+                reply.body = self._secure_clients.masked(client, blob, vector, weight)
             except Overflow as error:
                 reply.samples = error.status
             except Unreadable as error:
                 reply.samples = 1 + error.sender
         elif request.topic == Topic.UPDATE:
-            reply.samples, reply.body = weight, self._encoded(schema, request.round, client, vector[: schema.count])
+            reply.samples, reply.body = (
+                weight,
+                self._encode_update(schema, request.round, client, vector[: schema.count]),
+            )
             prefix = [self._training_metrics(schema, client, weight), vector[schema.count :]]
             if any(each.size for each in prefix):
                 reply.body = np.concatenate([*(each.view(np.uint8) for each in prefix), reply.body])
         else:
             reply.samples, reply.body = weight, vector.view(np.uint8)
 
-    def _update(self, client: int, round: int, parameters: np.ndarray) -> np.ndarray | None:
+    def _compute_update(self, client: int, round: int, parameters: np.ndarray) -> np.ndarray | None:
         """Trains a client, and returns its update, clipped and with noise as the method says; None if not finite.
 
         The client's Fisher information is appended, if the method needs it.
@@ -141,8 +144,8 @@ class Host:
         self._clients._trained = None, {}
         return schema.trained.vector(values if trained_client == client else {}, samples)
 
-    def _metrics(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray, int]:
-        """Evaluates a client, and returns its metrics in the schema's order, and its number of test samples."""
+    def _evaluate_client(self, schema: Schema, parameters: np.ndarray, client: int) -> tuple[np.ndarray, int]:
+        """Evaluates a client. Returns its metrics as a vector in the schema's order, and its number of test samples."""
         with self._training.lent(parameters, client) as own:
             samples, means = self._clients.evaluate(client, own)
         if set(means).difference(getattr(self._clients, "_optional_metrics", ())) != set(schema.metrics):
@@ -158,7 +161,7 @@ class Host:
             samples, means = self._clients._evaluate_centrally(own)
         return dict(means) if samples else {}
 
-    def _encoded(self, schema: Schema, round: int, client: int, update: np.ndarray) -> np.ndarray:
+    def _encode_update(self, schema: Schema, round: int, client: int, update: np.ndarray) -> np.ndarray:
         codec = self._method.codec
         if codec is None:
             return update.view(np.uint8)

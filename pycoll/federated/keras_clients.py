@@ -29,23 +29,27 @@ _TEST_BATCH = 256  # samples
 
 @dataclass
 class KerasClients:
-    """``model.fit`` over each client's samples, `epochs` times, in batches of `batch`.
+    """Clients that run Keras's ``model.fit`` on their own samples, for `epochs` epochs in batches of `batch`.
 
     model: built and compiled. Its optimizer starts anew for each client and round; `lr` replaces its learning rate.
     data[client]: (x, y), (x, y, sample_weight) or a dict with these keys; each is an array, or a list or dict of
-    arrays. A party may give its own alone, as a list of one entry. Batches are cut as those of TorchClients are.
-    test: for Method(evaluate_every=): like `data`, or one such entry for the server to evaluate. metrics: names in the
-    result of ``model.evaluate``; by default the loss, and all scalar metrics and weighted metrics of compile().
+        arrays. A deployed party may give only its own data, as a list of one entry. Batches are cut as in TorchClients.
+    test: the test data for Method(evaluate_every=). It has an entry for each client like `data`, or is one such entry
+        for the server to evaluate.
+    metrics: names in the result of ``model.evaluate``; by default the loss, and all scalar metrics and weighted metrics
+        of compile().
+    buffers: path patterns of further non-trainable weights to average, because training changes them, such as
+        ``{"*/vector_u": "average"}``.
 
     Trainable weights are exchanged, as float32, or as float64 if any is, and BatchNormalization's statistics are
-    averaged with them. Other weights must be equal everywhere, and stay so. buffers: averages non-trainable ones that
-    training changes, by a pattern of their paths, such as ``{"*/vector_u": "average"}``.
+    averaged with them. Other weights that `buffers` does not name must be equal everywhere, and stay so.
 
-    The server sums the variables of the clients' metrics. In three cases, a report lacks the metrics that are not means
-    over samples, and the log says so; a central test set gives them all. The method has Central privacy, under which
-    those variables would get no noise. Or a custom metric's variables do not add up, or a custom step reports other
-    values than its metrics have. Or a subclassed model has a metric that is built on its first batch, such as F1Score,
-    and the server has no data.
+    The server sums the state variables of the clients' metrics. In three cases, a report lacks the metrics that are not
+    means over samples, and the log says so; a central test set gives them all:
+
+    - The method has Central privacy, under which those variables would get no noise.
+    - A custom metric's variables do not add up, or a custom step reports other values than its metrics have.
+    - A subclassed model has a metric that is built on its first batch, such as F1Score, and the server has no data.
     """
 
     model: Any
@@ -104,7 +108,7 @@ class KerasClients:
         return self._client_arrays(client, self.data)[1]
 
     def parameters(self) -> np.ndarray:
-        """Returns the model's trainable weights, and then its statistics, as one flat array."""
+        """Returns the trainable weights, and then the averaged ones such as moving statistics, as one flat array."""
         return np.concatenate([_numpy(each).astype(self._dtype).reshape(-1) for each in self._weights])
 
     def assign(self, parameters: np.ndarray) -> None:
@@ -157,7 +161,7 @@ class KerasClients:
 
     @property
     def _has_central_test(self) -> bool:
-        """Whether `test` is one data set. It then holds arrays, whereas a client's entry is never an array."""
+        """Whether `test` is one data set for the server: it then holds arrays directly, and not an entry per client."""
         if isinstance(self.test, Mapping):
             return "x" in self.test
         return isinstance(self.test, (list, tuple)) and any(hasattr(each, "shape") for each in self.test[:2])
@@ -179,7 +183,7 @@ class KerasClients:
         return count, {name: float(found[name]) for name in names}
 
     def _metric_states(self) -> MetricStates | None:
-        """Returns the variables of the model's metrics, or None if the metrics cannot be built in this process."""
+        """Returns a MetricStates for the model's metrics, or None if the metrics cannot be built in this process."""
         import keras
 
         from .keras_metrics import MetricStates
@@ -230,7 +234,7 @@ class KerasClients:
         return {str(i): each[:8].tobytes() for i, each in enumerate(values)}
 
     def _facts(self) -> dict[str, str]:
-        """Returns the digests on which all processes must agree.
+        """Returns digests of the exchanged weights' shapes and the other weights' values, for processes to compare.
 
         They leave out names, since Keras numbers its layers in their order of creation.
         """
@@ -252,7 +256,7 @@ class KerasClients:
 
     @contextmanager
     def _keeping_other_weights(self) -> Iterator[None]:
-        """Restores the weights that are not exchanged, and raises InvalidArgument if that was necessary."""
+        """If the `with` block changes weights that are not exchanged, restores them and raises InvalidArgument."""
         before = [(each, _numpy(each).copy()) for each in self._other_weights()]
         try:
             yield
@@ -305,7 +309,10 @@ def _statistics_of(model: Any) -> list[Any]:
 
 
 def _averaged_buffers(model: Any, buffers: Mapping[str, str] | None, statistics: list[Any]) -> list[Any]:
-    """Returns the weights besides `statistics` that match a pattern of `buffers`. Raises InvalidArgument."""
+    """Returns the non-trainable weights besides `statistics` whose paths match a pattern of `buffers`.
+
+    Raises InvalidArgument if `buffers` is malformed, or a pattern matches no such floating-point weight.
+    """
     if not isinstance(buffers, Mapping | None):
         raise InvalidArgument(f"{_CALLER}: buffers is {buffers!r}, wanted a dict like {{'*/mean': 'average'}}")
     floats, ids = [each for each in model.non_trainable_weights if "float" in each.dtype], set()

@@ -10,37 +10,40 @@ import numpy as np
 
 from ..keras.metrics import assigning_metrics
 
-_COMPILED = "compile_metrics"  # Keras's container of the metrics that compile() was given
+_COMPILED_METRICS_NAME = "compile_metrics"  # Keras's container of the metrics that compile() was given
 
 
 class MetricStates:
     """Reads the variables of a Keras model's metrics at a client, and computes results from their sums at the server.
 
-    Keras builds a model's metrics on the first batch, which a server never has. So this builds a second container.
+    Keras builds a model's metrics on the first batch, which a server never has. So this class builds its own copy of
+    compile()'s metrics container. If Keras cannot build that, its exception propagates.
+
     predict: returns the outputs for a batch, or None; it is called only for a model that does not declare its outputs.
-    is_custom: user code may change the metric values before a client reports them.
-    Raises what Keras raises if that does not suffice to build the metrics.
+    is_custom: whether user code may change the metric values before a client reports them.
     """
 
     def __init__(self, model: Any, predict: Callable[[], Any], *, is_custom: bool = False) -> None:
         self._model, self._container, self._is_custom = model, None, is_custom
         named: dict[str, Any] = {}
         weighted: list[str] = []
-        if own := next((each for each in model.metrics if each.name == _COMPILED), None):
+        if own := next((each for each in model.metrics if each.name == _COMPILED_METRICS_NAME), None):
             self._container = container = _build_metrics_copy(own, _outputs_of(model, predict))
             named = dict(zip(container.result(), container.metrics, strict=True))
             weighted = list(named)[len(named) - len(keras.tree.flatten(own._user_weighted_metrics or [])) :]
         #: The names that compile() gives to scalars.
         self.compiled = [name for name, metric in named.items() if _is_scalar(metric.result())]
         # A loss is a mean by samples already, and those of several outputs appear only with the first batch.
-        self._others = [each for each in model.metrics if each is not own and not each.name.endswith("loss")]
-        named |= {each.name: each for each in self._others}
+        self._uncompiled_metrics = [
+            each for each in model.metrics if each is not own and not each.name.endswith("loss")
+        ]
+        named |= {each.name: each for each in self._uncompiled_metrics}
         overwriting_ids = list(map(id, assigning_metrics(list(named.values()))))
-        self._summed = {
+        self._summable_names = {
             name for name, metric in named.items() if id(metric) not in overwriting_ids and _is_additive(metric)
         }
         self.not_means = frozenset(name for name, each in named.items() if name in weighted or not _is_mean(each))
-        self._variables = _variables_of([self._container, *self._others])
+        self._variables = _variables_of([self._container, *self._uncompiled_metrics])
         self.count = sum(math.prod(each.shape) for each in self._variables)
 
     def read(self, values: Mapping[str, float]) -> tuple[np.ndarray, set[str]]:
@@ -48,12 +51,12 @@ class MetricStates:
 
         values: the metrics that a client has just computed.
         """
-        own = [each for each in self._model.metrics if each.name == _COMPILED]
-        parts = [keras.ops.convert_to_numpy(each).ravel() for each in _variables_of([*own, *self._others])]
+        own = [each for each in self._model.metrics if each.name == _COMPILED_METRICS_NAME]
+        parts = [keras.ops.convert_to_numpy(each).ravel() for each in _variables_of([*own, *self._uncompiled_metrics])]
         states = np.concatenate([np.empty(0), *parts])
         if states.size != self.count:  # A custom step does not use them, or the model was compiled again.
             return np.zeros(self.count), set()
-        explained = self._summed & values.keys()
+        explained = self._summable_names & values.keys()
         if self._is_custom or _has_own_step(self._model):
             results = _scalars(self._model.get_metrics_result())
             explained = {n for n in explained & results.keys() if np.isclose(results[n], values[n], equal_nan=True)}
@@ -68,8 +71,8 @@ class MetricStates:
             whole = values if "float" in variable.dtype else values.round()
             variable.assign(whole.reshape(variable.shape).astype(variable.dtype))
         results = dict(self._container.result()) if self._container else {}
-        found = _scalars(results | {each.name: each.result() for each in self._others})
-        for metric in filter(None, [self._container, *self._others]):
+        found = _scalars(results | {each.name: each.result() for each in self._uncompiled_metrics})
+        for metric in filter(None, [self._container, *self._uncompiled_metrics]):
             metric.reset_state()
         return found
 
@@ -104,7 +107,7 @@ def _build_metrics_copy(compiled: Any, outputs: Any) -> Any:
 
 def plain_means(model: Any) -> set[str]:
     """Returns the names of the loss, and of the metrics of compile() that are known to be means before being built."""
-    given = keras.tree.flatten([each._user_metrics for each in model.metrics if each.name == _COMPILED])
+    given = keras.tree.flatten([each._user_metrics for each in model.metrics if each.name == _COMPILED_METRICS_NAME])
     names = {"loss", "accuracy", "acc"}
     for each in given:
         with suppress(ValueError):  # Keras resolves some names only with a batch.

@@ -17,22 +17,22 @@ from .privacy import NO_PRIVACY, Accountant, Mechanism
 
 VERSION = 1
 COUNT_LIMIT = 1 << 63  # Counts and client numbers are below it.
-_ROUNDS = -1  # In place of a client, it marks the count of the rounds themselves.
-_ASSUMED = "assumed"  # The run that stands for the rounds of a state without a ledger.
+_ROUND_COUNT_KEY = -1  # In place of a client, it marks the count of the rounds themselves.
+_ASSUMED_RUN_ID = "assumed"  # The run that stands for the rounds of a state without a ledger.
 
 #: By run, mechanism and client.
 Counts = Counter[tuple[str, Mechanism, int]]
 
 
 class Ledger:
-    """Counts the rounds and updates that have spent privacy, by mechanism.
+    """Counts the rounds and updates that have spent privacy, by mechanism (kind of noise, its level and sampling rate).
 
-    store: makes a state_dict() durable, before a method that has raised epsilon returns.
+    store: is called with state_dict() to write it to disk, before a method that has increased epsilon returns.
     """
 
     def __init__(self, counts: Counts | None = None, store: Callable[[dict[str, Any]], None] | None = None) -> None:
         self._counts: Counts = counts or Counter()
-        self._store, self._run = store, secrets.token_hex(8)
+        self._store, self._run_id = store, secrets.token_hex(8)
         self._has_stored_infinity = False
         self.accountant = Accountant()
 
@@ -40,19 +40,19 @@ class Ledger:
         """Counts an attempt at a round, before it starts. It spends all clients' privacy, unless the noise is local."""
         if mechanism == NO_PRIVACY:
             # Epsilon cannot grow further, so these rounds need no run's name, and only the first waits for the disk.
-            self._counts["", mechanism, _ROUNDS] += 1
+            self._counts["", mechanism, _ROUND_COUNT_KEY] += 1
             if not self._has_stored_infinity:
                 self._write()
                 self._has_stored_infinity = True
             return
-        self._counts[self._run, mechanism, _ROUNDS] += 1
+        self._counts[self._run_id, mechanism, _ROUND_COUNT_KEY] += 1
         if mechanism.kind == "central":
             self._write()
 
     def record_updates(self, mechanism: Mechanism, clients: Collection[int]) -> None:
         """Counts an update for each of these clients, before they can send it. Only local noise is counted this way."""
         if mechanism.kind == "local" and clients:
-            self._counts.update((self._run, mechanism, int(client)) for client in clients)
+            self._counts.update((self._run_id, mechanism, int(client)) for client in clients)
             self._write()
 
     def merge(self, counts: Counts) -> None:
@@ -64,7 +64,7 @@ class Ledger:
         """Returns the number of attempts at rounds by mechanism, including void and repeated ones."""
         rounds = Counter[Mechanism]()
         for (_, mechanism, client), count in self._counts.items():
-            if client == _ROUNDS:
+            if client == _ROUND_COUNT_KEY:
                 rounds[mechanism] += count
         return rounds
 
@@ -75,22 +75,23 @@ class Ledger:
         for (_, mechanism, client), count in list(self._counts.items()):
             if mechanism.kind != "local":
                 shared[mechanism] += count
-            elif client != _ROUNDS:
+            elif client != _ROUND_COUNT_KEY:
                 local[client][mechanism] += count
         return shared + max(local.values(), key=_privacy_loss, default=Counter())
 
     def assume(self, mechanism: Mechanism, rounds: int, asked: Mapping[int, int]) -> None:
-        """Adds the rounds of a state that was saved without a ledger, assuming that they ran with `mechanism`.
+        """Adds the rounds of a checkpoint that was saved without a ledger, assuming that they ran with `mechanism`.
 
-        asked: each client's number of updates. Later calls reuse the mechanism of the first call.
+        Later calls reuse the mechanism of the first call.
+        asked: each client's number of updates.
         """
-        mechanism = next((each for run, each, _ in self._counts if run == _ASSUMED), mechanism)
-        counts = {_ROUNDS: rounds, **(asked if mechanism.kind == "local" else {})}
-        self.merge(Counter({(_ASSUMED, mechanism, client): count for client, count in counts.items()}))
+        mechanism = next((each for run, each, _ in self._counts if run == _ASSUMED_RUN_ID), mechanism)
+        counts = {_ROUND_COUNT_KEY: rounds, **(asked if mechanism.kind == "local" else {})}
+        self.merge(Counter({(_ASSUMED_RUN_ID, mechanism, client): count for client, count in counts.items()}))
 
     def warn_of_assumption(self) -> None:
         for (run, mechanism, client), count in self._counts.items():
-            if (run, client) == (_ASSUMED, _ROUNDS):
+            if (run, client) == (_ASSUMED_RUN_ID, _ROUND_COUNT_KEY):
                 log.warning(
                     "federation: a state had no privacy ledger, so epsilon assumes %s with %s",
                     counted(count, "earlier round"),
@@ -103,7 +104,7 @@ class Ledger:
         for (run, mechanism, client), count in self._counts.items():
             blank = {"run": run, **mechanism._asdict(), "rounds": 0, "clients": [], "updates": []}
             entry = entries.setdefault((run, mechanism), blank)
-            if client == _ROUNDS:
+            if client == _ROUND_COUNT_KEY:
                 entry["rounds"] = count
             else:
                 entry["clients"].append(client)
@@ -136,7 +137,7 @@ def counts_in(saved: Entries) -> Counts:
         ):
             if not is_right:
                 raise entry.wrong(key, wanted)
-        for client, count in (_ROUNDS, entry.whole("rounds")), *zip(clients, updates, strict=True):
+        for client, count in (_ROUND_COUNT_KEY, entry.whole("rounds")), *zip(clients, updates, strict=True):
             counts[run, Mechanism(kind, noise, rate), client] += count
     return +counts
 
@@ -146,8 +147,8 @@ def _is_finite(got: Any) -> bool:
 
 
 def _privacy_loss(updates: Counter[Mechanism]) -> float:
-    """Returns the sum of count / noise^2, to which these Gaussian mechanisms' Renyi divergence is proportional.
+    """Returns the sum of count / noise^2 over a client's updates, by which clients' privacy losses can be compared.
 
-    That holds at every order.
+    At every order, the Renyi divergence of these Gaussian mechanisms is proportional to that sum.
     """
     return sum(count / each.noise / each.noise if each.noise else math.inf for each, count in updates.items())

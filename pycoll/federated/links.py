@@ -31,23 +31,23 @@ class Link(Protocol):
 
     @property
     def has_summaries(self) -> bool:
-        """Whether all processes have the same Schema.summaries."""
+        """Whether all processes lay out their metric vectors alike (Schema.summaries), as Form.SUMMARIES needs."""
 
     def post(self, request: Request, record: Record) -> set[int]:
-        """Sends a request to all ranks that host one of its clients, without waiting.
+        """Sends a request to the processes that host its clients, without waiting, and returns the clients it goes to.
 
-        Returns the clients it goes to.
+        record: is called with clients before the request can reach them.
         """
 
     def next(self, until: float | None) -> Reply | None:
         """Returns the next reply of any round, or None once time.monotonic() has passed `until`."""
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
-        """Stops all hosts, with `round` as their next one, and waits until they have received the parameters."""
+        """Ends the run at all hosts, and waits until they have the final parameters and the next round's number."""
 
 
 class LocalLink:
-    """A Link to clients on the server's own rank. Each reply is computed when it is asked for."""
+    """A Link to clients on the server's own rank. Each reply is computed when next() asks for it."""
 
     sent = received = 0
     has_summaries = True
@@ -112,17 +112,17 @@ class RemoteLink:
 
 
 class HostLink:
-    """A host's end of a RemoteLink, over which it receives requests and sends replies."""
+    """The end of a RemoteLink on a rank that hosts clients, which receives requests and sends replies over it."""
 
     def __init__(self, comm: Communicator, server: int) -> None:
         self._comm, self._server = comm, server
         self._messages = Responder(comm, server)
-        self._asked = 0  # clients of the last request
+        self._last_request_client_count = 0  # clients of the last request
 
     def receive(self) -> Request:
         """Waits for the server's next request, and returns it."""
         # The server may wait its timeout for each reply, and as long again before it asks for more.
-        timeout = (1 + self._asked) * self._comm.timeout
+        timeout = (1 + self._last_request_client_count) * self._comm.timeout
         message = self._messages.next(timeout)
         if message is None:
             raise Timeout(
@@ -130,7 +130,7 @@ class HostLink:
                 f"{timeout:g} s"
             )
         request = Request.decode(message.content)
-        self._asked = len(request.clients)
+        self._last_request_client_count = len(request.clients)
         return request
 
     def has_newer_request(self) -> bool:

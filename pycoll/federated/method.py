@@ -22,9 +22,10 @@ class Secure:
     """Secure aggregation (pycoll.federated.secure); needs the package `cryptography`.
 
     survivors: the fraction of a round's clients that must stay to the end; the larger it is, the more clients must
-    collude with the server to reveal an update. bits: the width of the transmitted integers, 32 or 64. range: the
-    largest magnitude that an element of an update may have; a smaller range gives finer quantization. Once a client's
-    update * samples exceeds it, the federation widens its sums to 64 bits.
+        collude with the server to reveal an update.
+    bits: the width of the transmitted integers, 32 or 64.
+    range: the largest magnitude that an element of an update may have; a smaller range gives finer quantization. Once a
+        client's update * samples exceeds it, the federation widens its sums to 64 bits.
     """
 
     survivors: float = 2 / 3
@@ -43,7 +44,7 @@ class Secure:
             ) from None
 
     def check(self, clients: int) -> None:
-        """Raises InvalidArgument if this many clients leave too few fractional bits."""
+        """Raises InvalidArgument if a fixed-point sum over this many clients would have too few fractional bits."""
         from .secure import FixedPoint
 
         FixedPoint(self.bits, self.range, clients)
@@ -53,24 +54,27 @@ class Secure:
 class Method:
     """The algorithm of a federation. The defaults are FedAvg over all clients.
 
-    aggregate, optimizer: how updates are combined, and how the server applies the result. sample: how a round selects
-    clients. dropout: f(round, client), True if a selected client leaves the round (to simulate dropouts). deadline:
-    seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With None, the
-    communicator's timeout applies, and exceeding it is an error; a deployed server waits for its own timeout.
-
-    codec: encodes updates (docs/reference/codecs.md); feedback: the compression error is stored with the client and
-    added to its next update. downlink: rounds the parameters that clients get, such as "int8"; the server keeps the
-    exact ones. secure, privacy: see their classes; with privacy, all clients have equal weight.
-
-    evaluate_every: after so many rounds all clients evaluate the model on their test data; 0 is never. With Local
-    privacy, only the server may evaluate, on a central test set. count_labels: the number of classes whose samples are
-    counted in round 0, by a secure sum over all clients; 0 is none.
-
-    max_norm: an update with a larger L2 norm is scaled down to it. max_samples: no client weighs more than so many
-    samples. The server enforces both; under `secure` the clients do, and the server can bound only the sums.
-
+    aggregate: how the clients' updates are combined.
+    optimizer: how the server applies the combined update.
+    sample: how a round selects clients.
+    dropout: f(round, client), True if a selected client leaves the round (to simulate dropouts).
+    deadline: seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With
+        None, the communicator's timeout applies, and exceeding it is an error; a deployed server waits for
+        Server.timeout.
+    codec: compresses the updates (docs/reference/codecs.md).
+    feedback: whether the compression error is stored with the client and added to its next update.
+    secure, privacy: see their classes; with privacy, all clients have equal weight.
     seed: seeds client selection, which only the server performs; the same seed gives the same selection. None means 0,
-    or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
+        or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
+    downlink: a codec, such as "int8", that quantizes the parameters sent to clients; the server keeps the exact ones.
+    evaluate_every: the interval in rounds at which all clients evaluate the model on their test data; 0 is never. With
+        Local privacy, only the server may evaluate, on a central test set.
+    count_labels: the number of classes whose samples are counted in round 0, by a secure sum over all clients; 0 is
+        none.
+    max_norm: an update with a larger L2 norm is scaled down to this norm.
+    max_samples: caps the number of samples by which a client's update is weighted.
+
+    The server enforces max_norm and max_samples. Under `secure` the clients do, and the server can bound only the sums.
     """
 
     aggregate: Aggregate = field(default_factory=Mean)
@@ -125,7 +129,11 @@ class Method:
         vars(self).update(lift_added_fields(state, Method()))
 
     def facts(self) -> dict[str, str]:
-        """Returns the settings that ranks must agree on, without functions and server-only ones that may be secret."""
+        """Returns fingerprints of the settings that all ranks must agree on.
+
+        It omits `dropout`, which is a function, and what only the server uses and may keep secret: `seed` and Distill's
+        fields.
+        """
         facts = {f.name: getattr(self, f.name) for f in fields(self) if f.name not in ("dropout", "seed")}
         if isinstance(self.aggregate, Distill):  # Only the server has its data.
             facts["aggregate"] = type(self.aggregate)

@@ -1,4 +1,4 @@
-"""The entry "model" of a federation's state, which names the tensors in the state's arrays."""
+"""The "model" entry of a federation's state dict, which names the tensors that make up the saved flat arrays."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -13,9 +13,9 @@ VERSION = 2
 
 
 def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
-    """Returns the entry "model" for a state, in a dict that is empty if the model has no layout.
+    """Returns {"model": ...} for a state dict, or {} if the model has no torch Layout.
 
-    is_long: whether the arrays have the frozen weights that the federation keeps.
+    is_long: whether the saved arrays include the shared frozen weights, which rounds do not exchange.
     """
     if not (layout := model.layout):
         return {}
@@ -27,9 +27,11 @@ def entry_of(model: SharedModel, *, is_long: bool) -> dict[str, Any]:
 
 @dataclass
 class ModelEntry:
-    """The parsed entry "model" of a state.
+    """The parsed "model" entry of a federation's state dict.
 
-    constant: the tensors that were not exchanged. is_averaged: whether the server accepted updates of frozen weights.
+    sizes: the number of elements of each tensor in the saved flat arrays, by name and in order.
+    constant: the saved tensors that rounds did not exchange.
+    is_averaged: whether the server accepted updates of frozen weights.
     """
 
     sizes: Sizes = None
@@ -42,9 +44,9 @@ class ModelEntry:
 
     @staticmethod
     def read(saved: Entries, model: SharedModel, count: int) -> ModelEntry:
-        """Parses the entry of a state with `count` parameters.
+        """Parses the "model" entry of a state dict whose flat parameters have `count` elements.
 
-        Raises InvalidArgument for the state of another model.
+        Raises InvalidArgument if the state dict is damaged, or belongs to another model.
         """
         if not model.layout or "model" not in saved.state:
             return ModelEntry()
@@ -64,7 +66,10 @@ class ModelEntry:
         return ModelEntry(sizes, constant, entry.flag("averaged"))
 
     def make_room(self, model: SharedModel, parameters: np.ndarray) -> None:
-        """Adapts the model's layout and frozen weights, so that it can hold all of the state's parameters."""
+        """Prepares the model for loading `parameters` from a state dict, which may include frozen weights.
+
+        If they were saved as constants, the model adopts them. If they were exchanged in rounds, that is switched on.
+        """
         if not ((layout := model.layout) and model.base) or model.has_frozen:
             return
         stored = layout.sizes(layout.frozen).keys() & (self.sizes or {})

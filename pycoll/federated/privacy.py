@@ -21,9 +21,12 @@ _LEAST_NOISE, _MOST_NOISE = 1e-150, 1e150  # The accountant squares the noise.
 
 @dataclass(frozen=True)
 class Privacy:
-    """Base class of Central and Local. clip: largest L2 norm of a client's update. noise: standard deviation / clip.
+    """Base class of Central and Local differential privacy.
 
-    seed: only for simulations: anyone who knows it can remove the noise. None draws it from the system's entropy.
+    clip: the largest L2 norm of a client's update.
+    noise: the noise multiplier, which is the standard deviation divided by `clip`.
+    seed: seeds the noise, for simulations only, since anyone who knows it can remove the noise. None draws the noise
+        from the system's entropy.
     """
 
     clip: float
@@ -85,7 +88,9 @@ class Local(Privacy):
 class Mechanism(NamedTuple):
     """The parameters that decide a round's privacy cost.
 
-    kind: "none", "central" or "local". rate: of Poisson sampling.
+    kind: "none", "central" or "local".
+    noise: the standard deviation of the noise divided by the clipping norm.
+    rate: the probability with which Poisson sampling selects a client.
     """
 
     kind: str
@@ -129,18 +134,18 @@ def clipped(update: np.ndarray, most: float) -> np.ndarray:
 
 
 class Accountant:
-    """Computes epsilon. It caches each mechanism's cost per round, which under Poisson sampling is a long series."""
+    """Computes epsilon. It caches each mechanism's Renyi divergences, which Poisson sampling makes slow to compute."""
 
     def __init__(self) -> None:
         self._divergences: dict[Mechanism, np.ndarray] = {}  # at each of the accountant's orders
 
     def epsilon(self, rounds: Mapping[Mechanism, float], delta: float) -> float:
-        """Returns the epsilon of the given number of rounds of each mechanism, composed. Raises InvalidArgument."""
+        """Returns the total epsilon of `rounds`, a count per mechanism. Raises InvalidArgument for an invalid delta."""
         delta = check_delta(delta)
         ran = sorted(each for each in rounds.items() if each[1])  # Sorting keeps rounding reproducible.
         if any(mechanism.noise < _LEAST_NOISE for mechanism, _ in ran):
             return math.inf
-        rdp = _accounting().rdp
+        rdp = _import_dp_accounting().rdp
         orders, log = rdp.RdpAccountant().orders, logging.getLogger("absl")
         level, total = log.level, np.zeros(len(orders))
         log.setLevel(logging.ERROR)  # It warns of orders that it leaves out, which costs only a little tightness.
@@ -155,7 +160,7 @@ class Accountant:
 
     def _divergence(self, mechanism: Mechanism) -> np.ndarray:
         if mechanism not in self._divergences:
-            accounting, (kind, noise, rate) = _accounting(), mechanism
+            accounting, (kind, noise, rate) = _import_dp_accounting(), mechanism
             event = accounting.GaussianDpEvent(min(noise / 2 if kind == "local" else noise, _MOST_NOISE))
             accountant = accounting.rdp.RdpAccountant()
             accountant.compose(accounting.PoissonSampledDpEvent(rate, event) if rate < 1 else event)
@@ -180,7 +185,7 @@ def _epsilon_after(mechanism: Mechanism, rounds: float, delta: float) -> float:
     return Accountant().epsilon({mechanism: check_finite("epsilon", "rounds", rounds, least=0)}, delta)
 
 
-def _accounting() -> Any:
+def _import_dp_accounting() -> Any:
     try:
         import dp_accounting
     except ImportError as error:

@@ -64,7 +64,7 @@ class Request:
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Request:
-        """Parses the result of encode(), without a copy. Raises TransportError."""
+        """Parses the result of encode(), without a copy. Raises TransportError if its table of parts is malformed."""
         parts = unpack(message)
         kind, round, topic = parts.pop(HEADER).view(np.int64).tolist()
         common, config = parts.pop(COMMON), parts.pop(CONFIG, NOTHING).tobytes()
@@ -81,9 +81,9 @@ class Request:
 class Reply:
     """One client's answer to a Request.
 
-    body: uint8[bytes], or an object that numpy.asarray() turns into that. why: set only in a reply that the server
-    creates for a client that gave no valid one, and never sent. It is the reason, phrased to follow the client's name
-    in a message.
+    body: uint8[bytes], or an object that numpy.asarray() turns into that.
+    why: the reason that a client gave no valid answer, phrased to follow the client's name in a message. It is set only
+        in a reply that the server creates in that client's place, and is never sent.
     """
 
     kind: Kind
@@ -101,7 +101,7 @@ class Reply:
 
     @classmethod
     def decode(cls, message: np.ndarray) -> Reply:
-        """Parses the result of encode(), without a copy. Raises TransportError."""
+        """Parses the result of encode(), without a copy. Raises TransportError if its table of parts is malformed."""
         parts = unpack(message)
         kind, round, client, samples, topic = parts[HEADER].view(np.int64).tolist()
         return cls(Kind(kind), round, client, samples, parts[COMMON], Topic(topic))
@@ -115,7 +115,7 @@ def pack(blobs: Mapping[int, bytes | np.ndarray]) -> np.ndarray:
 
 
 def unpack(packed: np.ndarray) -> dict[int, np.ndarray]:
-    """Splits the result of pack() into its parts, without a copy. Raises TransportError."""
+    """Splits the result of pack() into its parts, without a copy. Raises TransportError if it is malformed."""
     return dict(_blobs(np.asarray(packed, np.uint8)))
 
 

@@ -1,4 +1,4 @@
-"""The ranges of the numbers on which a privacy guarantee rests. Each check raises InvalidArgument."""
+"""Range checks for the numbers on which a privacy guarantee rests. Each raises InvalidArgument if it fails."""
 
 import math
 import sys
@@ -38,6 +38,6 @@ def check_bits(operation: str, bits: Any) -> int:
 def check_delta(delta: Any) -> float:
     """Checks that delta is at least 0 and below 1, and returns it.
 
-    At 0, epsilon is infinite. From 1 on, and for NaN, the accountant would answer 0 whatever has run.
+    At delta 0, epsilon is infinite. For a delta of 1 or more, or NaN, the accountant would always give epsilon 0.
     """
     return check_finite("epsilon", "delta", delta, least=0, below=1)

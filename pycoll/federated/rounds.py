@@ -60,7 +60,9 @@ class Report:
 class Cohort:
     """The number and names of a federation's clients, and the state that their rounds share.
 
-    parties: their names, if any. is_wide: whether a client has needed a widened secure sum.
+    parties: the clients' names in a deployment; empty in a simulation.
+    is_wide: whether a client's weighted update has been too large for a secure sum, so that later sums use
+        FixedPoint.widened().
     """
 
     count: int
@@ -71,7 +73,8 @@ class Cohort:
 class Round:
     """One attempt at a round on the server, which fills in `report`.
 
-    record: is called with clients before they are asked for an update. config: the round's config as JSON.
+    record: is called with the clients that are about to be asked for an update, for privacy accounting.
+    config: the round's values of Federation.run(config=), as JSON.
     """
 
     def __init__(
@@ -81,8 +84,13 @@ class Round:
         if link.has_summaries and (schema.training.length or schema.evaluation != Summary(schema.metrics)):
             schema = schema.with_form(Form.SUMMARIES)
         self._link, self._schema, self._method = link, schema, schema.method
-        self._trained = Totals(schema.trained)
-        self._cohort, self._clients, self._parties, self._record = cohort, cohort.count, cohort.parties, record
+        self._training_totals = Totals(schema.trained)
+        self._cohort, self._client_count, self._parties, self._record_updates = (
+            cohort,
+            cohort.count,
+            cohort.parties,
+            record,
+        )
 
     def update(self, parameters: np.ndarray) -> np.ndarray | None:
         """Collects the updates, and returns their aggregate as float64[count], or None if the round is void."""
@@ -90,12 +98,12 @@ class Round:
         mean, weight = self._secure_mean(common) if self._method.secure else self._aggregate(common)
         report.refused = sorted(set(report.refused) - set(report.reported))
         report.missing = {client: report.missing[client] for client in sorted(report.missing.keys() - report.reported)}
-        report.train_metrics = {name: x for name, x in self._trained.results()[0].items() if math.isfinite(x)}
+        report.train_metrics = {name: x for name, x in self._training_totals.results()[0].items() if math.isfinite(x)}
         if report.void:
             return None
         if isinstance(self._method.privacy, Central):
             # A fixed divisor: the number of those who reported is not part of what the noise hides.
-            expected = self._method.sample.rate(self._clients) * self._clients
+            expected = self._method.sample.rate(self._client_count) * self._client_count
             total = np.zeros(parameters.size) if mean is None else mean * weight
             return self._method.privacy.noisy(total, report.round) / expected
         if mean is not None and is_finite(mean):
@@ -119,7 +127,7 @@ class Round:
         report = self.report
         if is_last and self._method.downlink:
             self._schema = self._schema.with_form(self._schema.form | Form.UNROUNDED)
-        common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._clients))
+        common, everyone = self._schema.for_clients(parameters, report.round), list(range(self._client_count))
         totals, report.client_metrics, report.evaluated = Totals(self._schema.evaluated), {}, []
         if not self._method.secure:
             for reply in self._ask(Topic.METRICS, Kind.PLAIN, dict.fromkeys(everyone, NOTHING), common):
@@ -156,13 +164,13 @@ class Round:
         return metrics
 
     def count_labels(self) -> None:
-        if summed := self._secure_sum(Topic.LABELS, list(range(self._clients)), NOTHING):
+        if summed := self._secure_sum(Topic.LABELS, list(range(self._client_count)), NOTHING):
             self.report.labels = [int(count) for count in np.rint(summed[0])]
 
     # ---- Updates
 
     def _aggregate(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
-        """Collects plain updates, and returns the aggregation rule's result, or None, and their total samples."""
+        """Collects unmasked updates. Returns their aggregate (None if there is none) and their total sample count."""
         report, weight = self.report, 0
         parameters = self._schema.parameters_in(common)
         accumulator = accumulator_of(self._method.aggregate, self._schema.model, parameters, report.round)
@@ -214,7 +222,7 @@ class Round:
         if self._method.privacy and reply.samples != 1:
             return f"sent the weight {reply.samples}, wanted 1 as all have with privacy"
         accumulator.add(bounded_update(self._method, update), reply.samples, *fisher)
-        self._trained.add(trained, reply.samples)
+        self._training_totals.add(trained, reply.samples)
         return ""
 
     def _secure_mean(self, common: np.ndarray) -> tuple[np.ndarray | None, int]:
@@ -281,7 +289,9 @@ class Round:
         order.
         """
         config = self._config if kind in (Kind.PLAIN, Kind.MASKED) else b""
-        replies = self._replies(Request(kind, self.report.round, clients, common, topic, self._schema.form, config))
+        replies = self._post_and_collect(
+            Request(kind, self.report.round, clients, common, topic, self._schema.form, config)
+        )
         for reply in _in_order(replies, clients) if kind == Kind.PLAIN else replies:
             if reply.samples >= 0:
                 reply.body = np.asarray(reply.body)
@@ -301,12 +311,12 @@ class Round:
             else:
                 self._note_missing(topic, reply.client, reply.why or "left the round", is_refused=False)
 
-    def _replies(self, request: Request) -> Iterator[Reply]:
+    def _post_and_collect(self, request: Request) -> Iterator[Reply]:
         """Posts a request, and yields one reply for each of its clients, in the order of arrival."""
         link, deadline = self._link, self._method.deadline
         until = None if deadline is None else time.monotonic() + deadline
         wants_updates = request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED)
-        record: Record = self._record if wants_updates else lambda clients: None
+        record: Record = self._record_updates if wants_updates else lambda clients: None
         waiting = link.post(request, record)
         # If all hosts are behind, this request goes to the first one that receives its previous request.
         while request.clients and not waiting and (until is None or time.monotonic() <= until):

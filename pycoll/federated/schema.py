@@ -25,8 +25,11 @@ _SHARE_BYTES = 128  # A client's keys, shares or sealed shares, with their entry
 class Schema:
     """The layout and sizes of the arrays that a federation's server and clients exchange.
 
-    dtype, initial_count: of the flat parameters. model: where they lie in a torch model. form: of one request.
-    metrics: the names that all processes know. evaluation, training: what clients report with Form.SUMMARIES.
+    dtype, initial_count: the dtype of the flat parameters, and their length at construction.
+    model: maps the flat parameters to the model's tensors.
+    metrics: the names of the test metrics that all processes know.
+    form: the layout flags of the current request.
+    evaluation, training: the layouts in which clients report test and training metrics, if `form` has Form.SUMMARIES.
     """
 
     method: Method
@@ -40,24 +43,27 @@ class Schema:
 
     @property
     def evaluated(self) -> Summary:
-        """The Summary in which a client reports its test metrics, under this schema's form."""
+        """The layout of the vector in which a client reports its test metrics, given the flags in `form`."""
         if self.evaluation and Form.SUMMARIES in self.form:
             return self.evaluation
         return Summary(self.metrics, None, self.evaluation.not_means if self.evaluation else frozenset())
 
     @property
     def trained(self) -> Summary:
-        """The Summary in which a client reports its training metrics, under this schema's form."""
+        """The layout of the vector in which a client reports its training metrics; empty without Form.SUMMARIES."""
         return self.training if Form.SUMMARIES in self.form else Summary()
 
     @property
     def summaries(self) -> str:
-        """A digest that all processes must share for Form.SUMMARIES. Without data, Keras may not build a metric."""
+        """A digest of the metric vectors' layouts. Form.SUMMARIES is used only if all processes have the same digest.
+
+        They can differ, because Keras may be unable to build a metric in a process without data.
+        """
         return fingerprint([(each.names, each.length) for each in (self.evaluation or Summary(), self.training)])
 
     @property
     def count(self) -> int:
-        """The number of exchanged elements, which grows if a loaded state adds the frozen weights."""
+        """The number of elements that a round exchanges. It grows if frozen weights come to be exchanged too."""
         return self.model.layout.count if self.model.layout else self.initial_count
 
     @property
@@ -78,7 +84,11 @@ class Schema:
 
     @staticmethod
     def of(clients: Any, method: Method, parameters: np.ndarray, model: SharedModel | None = None) -> Schema:
-        """Returns the schema for these clients and this method. Raises InvalidArgument if they lack what it needs."""
+        """Returns the schema for these clients and this method.
+
+        Raises InvalidArgument if `parameters` is not a flat float32 or float64 array, or the clients lack a member that
+        the method needs.
+        """
         if parameters.ndim != 1 or parameters.dtype not in (np.float32, np.float64):
             got = f"{parameters.dtype}{list(parameters.shape)}"
             raise InvalidArgument(f"Federation: parameters are {got}, wanted a flat array of float32 or float64")
@@ -108,7 +118,7 @@ class Schema:
         return Schema(method, parameters.dtype, parameters.size, model, metrics, Form(0), evaluation, training)
 
     def facts(self) -> dict[str, str]:
-        """Returns the settings on which a party and its server must agree. The others concern only the server."""
+        """Returns the settings on which a party and its server must agree, as strings by name."""
         method = self.method
         facts = {
             "parameters": f"{self.dtype}[{self.count}]",
@@ -154,12 +164,15 @@ class Schema:
         return self.with_statistics(codecs.encode(weights, self._downlink, step=round), parameters)
 
     def with_statistics(self, payload: np.ndarray, array: np.ndarray) -> np.ndarray:
-        """Returns the bytes of the array's statistics, followed by the payload that encodes its other elements."""
+        """Returns the raw bytes of the running statistics at the end of `array`, followed by `payload`.
+
+        payload: the codec's encoding of the array's other elements.
+        """
         rest = np.ascontiguousarray(array[self.encoded :], self.dtype)
         return np.concatenate([rest.view(np.uint8), payload]) if rest.size else payload
 
     def decoded(self, body: np.ndarray) -> np.ndarray:
-        """Decodes the result of with_statistics() into float32. Raises TransportError."""
+        """Decodes the result of with_statistics() into float32[count]. Raises TransportError if it is malformed."""
         array, nbytes = np.empty(self.count, np.float32), self._statistics_bytes
         if body.size < nbytes:
             raise TransportError(f"it has {body.size} bytes, wanted {nbytes} of statistics and a payload")
@@ -173,11 +186,11 @@ class Schema:
         return (self.count - self.encoded) * self.dtype.itemsize
 
     def parameters_in(self, common: np.ndarray) -> np.ndarray:
-        """Decodes the result of for_clients() into parameters. Raises TransportError."""
+        """Decodes the result of for_clients() into parameters. Raises TransportError if it does not decode."""
         return self.decoded(common).astype(self.dtype, copy=False) if self._downlink else common.view(self.dtype)
 
     def request_bytes(self, kind: Kind, topic: Topic, clients: int) -> tuple[range, range]:
-        """Returns the allowed lengths of a request's part for one client, and those of its common part."""
+        """Returns the allowed byte sizes of a request's two arrays: the client's own, and the one that all get."""
         table, none = range(_SHARE_BYTES * (clients + 1)), range(1)
         if kind in (Kind.KEYS, Kind.SHARES, Kind.UNMASK):
             return none, none if kind == Kind.KEYS else table

@@ -33,9 +33,12 @@ HOW_TO_AVERAGE = "Federation(frozen='average') treats frozen weights like the ot
 class SharedModel:
     """The model's layout and frozen weights, on which all processes of a federation agree.
 
+    Which tensors are exchanged is decided at construction and when a state dict is loaded. The processes agree on it
+    before the first round of a run.
+
     `layout` is None for clients that define their own flat array, and then there is nothing to check or convert.
-    `base` is None unless the layout has a longer form with frozen weights. frozen: as for Federation. What is exchanged
-    is set by the constructors and by loaded states, and the processes agree on it before the first round of a run.
+    `base` holds the frozen weights in the model's flat array, and is None if there are none.
+    frozen: as for Federation.
     """
 
     def __init__(self, clients: Any, method: Method, frozen: str | None = None) -> None:
@@ -118,18 +121,20 @@ class SharedModel:
         return self.layout.buffers.named("local") if self.layout else []
 
     def note_weights(self) -> None:
-        """Records a sample of the model's weights, from which check_loaded() detects a later change.
+        """Records a few elements of each trained weight, from which check_loaded() detects a later change.
 
-        It is stored on the clients, since several federations may share them.
+        The record is stored on the clients object, since several federations may share that object.
         """
         if sample := self._sample():
             vars(self._clients)["_last_sample"] = sample
 
     def check_loaded(self, parameters: np.ndarray, *, is_first: bool = False) -> None:
-        """Warns if the program has given the model other weights than `parameters`, which the next round would ignore.
+        """Warns if the user's program has given the model weights that differ from `parameters`, the federation's.
 
-        Programs also use the model to evaluate or to fine-tune, so its weights never replace the federation's.
-        is_first: no round has run. There is nothing to evaluate yet, so other weights raise InvalidArgument.
+        The next round would ignore those weights. They are not adopted, since programs also use the model to evaluate
+        or to fine-tune.
+        is_first: whether no round has run. There is nothing to evaluate yet, so it raises InvalidArgument instead,
+            unless these clients were in an earlier run.
         """
         before, now = getattr(self._clients, "_last_sample", {}), self._sample()
         if any(before.get(name, own) != own for name, own in now.items()) and now != self._sample(parameters):
@@ -161,13 +166,13 @@ class SharedModel:
         return self.exchanged(self._clients.parameters())
 
     def exchanged(self, parameters: np.ndarray) -> np.ndarray:
-        """Returns the exchanged part of an array in the form of the clients' parameters()."""
+        """Returns the part that rounds exchange of an array in the form of the clients' parameters()."""
         return self.layout.exchanged(np.asarray(parameters)) if self.layout and self.shows_frozen else parameters
 
     def padded(self, array: np.ndarray, sizes: Sizes = None) -> np.ndarray:
-        """Converts a residual or an optimizer's moment to the current layout.
+        """Converts a flat residual or optimizer moment to the current layout, with zeros for the tensors that it lacks.
 
-        sizes: of its tensors, if a state names them.
+        sizes: the number of elements of each tensor in `array`, if a state dict lists them.
         """
         if not self.layout:
             return array
@@ -185,7 +190,7 @@ class SharedModel:
         return self.base.added_to(parameters) if self.base and self.has_frozen else self.layout.exchanged(parameters)
 
     def lifted(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns a state dict after the format migrations that need the model, which only Keras states have."""
+        """Migrates a state dict from older formats whose conversion needs the model. Only Keras has such formats."""
         if not self._is_keras:
             return state
         return lift_keras_federation(state, self._clients.model, self._clients._weights, self._clients.parameters())
@@ -197,7 +202,10 @@ class SharedModel:
     # ---- Frozen weights
 
     def include_frozen(self, why: str) -> bool:
-        """Adds the frozen weights to every round's exchange, before a run. Returns whether that is a change."""
+        """Makes every round exchange the frozen weights too, and logs `why`. Call it before a run.
+
+        Returns False if they are exchanged already, or there are none.
+        """
         if not (self.layout and self.base) or self.has_frozen:
             return False
         log.warning("federation: frozen weights travel in every round, because %s", why)
@@ -232,7 +240,11 @@ class SharedModel:
         self.is_unsent = True
 
     def reconcile(self, *, may_copy: bool = True) -> None:
-        """Resets or adopts the model's frozen weights, if they differ from the federation's."""
+        """Resolves a difference between the model's frozen weights and the federation's copy, with a warning.
+
+        The model is reset to the copy if the weights were trained, or if `may_copy` is false. Otherwise the copy is
+        updated.
+        """
         if not (self.layout and (base := self.kept) and (names := base.changed())):
             return
         tensors = self.layout.tensors(names).values()
@@ -279,7 +291,7 @@ class SharedModel:
             self.layout.learning = {name for i, name in enumerate(self.layout.names) if mask >> i & 1}
 
     def has_outline_of(self, peer_facts: Mapping[str, Any]) -> bool:
-        """Returns whether a peer's model differs at most in which weights are frozen, and in the values of these."""
+        """Returns whether a peer's model differs from ours at most in which weights are frozen, and in their values."""
         return self.is_shared and self.agrees_with(peer_facts, "", self.outline)
 
     def agrees_with(self, peer_facts: Mapping[str, Any], kind: str, facts: Mapping[str, str] | None = None) -> bool:
@@ -321,9 +333,9 @@ class SharedModel:
         self.take_frozen(values, "the server")
 
     def begin_run(self, comm: Communicator, server: int) -> None:
-        """Gives all ranks the layout and frozen weights that one of them has loaded.
+        """Gives all ranks the layout and frozen weights that any rank has loaded since the last run.
 
-        It is collective in a simulation; a party gets the same in its handshake.
+        It is collective in a simulation. A deployed party gets them in its handshake instead.
         """
         if not (layout := self.layout):
             return

@@ -17,28 +17,31 @@ from ..runtime.security.data_keys import Keys
 from ..runtime.security.encrypted_files import reading, writing
 
 FORMAT = 2  # Format 1 has no privacy ledger.
-_KIND = "a federation's state"
+_FILE_DESCRIPTION = "a federation's state"
 _TABLES = ("optimizer", "residuals")  # of arrays, each of which is an entry TABLE.NAME
 
 
 def write_state(
     path: Path, state: dict[str, Any], keys: Keys, rank: int | None, operation: str = "Federation.save"
 ) -> None:
-    """Writes a state dict to a file atomically. Raises Error, and then leaves the file as it was."""
+    """Writes a state dict to a file atomically. If writing fails, it raises Error and leaves the file as it was."""
     arrays = {f"{table}.{name}": array for table in _TABLES for name, array in state[table].items()}
     metadata = {name: value for name, value in state.items() if name not in ("parameters", *_TABLES)}
     text = np.frombuffer(json.dumps({"format": FORMAT, **metadata}).encode(), np.uint8)
     try:
-        with writing(operation, path, keys, _KIND) as stream:
+        with writing(operation, path, keys, _FILE_DESCRIPTION) as stream:
             np.savez(stream, about=text, parameters=state["parameters"], **arrays)
     except OSError as error:
         raise Error(f"{operation}: {_rank_prefix(rank)}cannot write {path}: {error.strerror}") from error
 
 
 def read_state(path: Path, keys: Keys, rank: int | None, operation: str = "Federation.load") -> dict[str, Any]:
-    """Reads a state dict from a file, and migrates it to the current layout. Raises InvalidArgument."""
+    """Reads a state dict from a file, and migrates it to the current format.
+
+    Raises InvalidArgument if the file is unreadable, damaged or of a newer format, or if `keys` do not fit it.
+    """
     try:
-        with reading(operation, path, keys, _KIND) as stream:
+        with reading(operation, path, keys, _FILE_DESCRIPTION) as stream:
             check_zip(stream)
             with np.lib.npyio.NpzFile(stream) as entries:
                 return _state_in(entries, operation, path, rank)

@@ -20,20 +20,23 @@ _SCALAR_TYPES = (bool, int, float, str, type(None))
 class Steering:
     """Builds the config that the server sends with each round.
 
-    is_remote: its clients train in other processes, which do not see what on_round changes.
+    is_remote: whether the clients train in other processes, which do not see what on_round changes on the server.
     """
 
     def __init__(self, clients: Any, *, is_remote: bool) -> None:
         self._clients, self._is_remote = clients, is_remote
-        self._changed: set[str] = set()  # settings of the clients that on_round has changed
+        self._changed_settings: set[str] = set()  # settings of the clients that on_round has changed
 
     def message(self, config: Config | Callable[[int], Config] | None, round: int) -> bytes:
-        """Returns a round's config as JSON, or b"" if there is nothing to send. Raises InvalidArgument."""
+        """Returns a round's config as JSON, or b"" if there is nothing to send.
+
+        Raises InvalidArgument if the config is not a dict of valid plain values, or is too large.
+        """
         given = config(round) if callable(config) else {} if config is None else config
         caller = f"Federation.run: in round {round}, config"
         if not isinstance(given, Mapping):
             raise InvalidArgument(f"{caller} is {given!r}, wanted a dict of plain values")
-        values = {name: getattr(self._clients, name) for name in self._changed} | dict(given)
+        values = {name: getattr(self._clients, name) for name in self._changed_settings} | dict(given)
         values = {name: _as_python_scalar(value) for name, value in values.items()}
         _check_config(caller, self._clients, values)
         message = json.dumps(values).encode() if values else b""
@@ -43,7 +46,10 @@ class Steering:
 
     @contextmanager
     def around_callback(self) -> Iterator[None]:
-        """Detects the clients' attributes that on_round sets, and sends them with the next round or refuses them."""
+        """Wraps a call of on_round, and detects the attributes that it sets on clients that train in other processes.
+
+        Settings such as lr are sent with later rounds. Any other scalar or function raises InvalidArgument.
+        """
         before = dict(getattr(self._clients, "__dict__", {})) if self._is_remote else {}
         yield
         for name, old in before.items():
@@ -52,7 +58,7 @@ class Steering:
             if name.startswith("_") or new is old or (is_plain and repr(new) == repr(old)):
                 continue
             if is_plain and name in _settings_of(self._clients):
-                self._changed.add(name)
+                self._changed_settings.add(name)
             elif is_plain or callable(new):
                 raise InvalidArgument(
                     f"Federation.run: on_round has set the clients' {name!r} only on the server, where no client "
@@ -61,10 +67,10 @@ class Steering:
 
 
 def configure(clients: Any, message: bytes) -> None:
-    """Applies the server's config to the clients.
+    """Applies the server's config, which `message` has as JSON, to the clients.
 
-    Only the clients get the values, so none reaches a Method or a party's privacy limits.
-    Raises InvalidArgument.
+    Only the clients get the values, so the server cannot change a Method or a party's privacy limits this way. Raises
+    InvalidArgument if the config is malformed, or has a key that the clients do not take.
     """
     caller = "Federation.run: the server's config"
     try:

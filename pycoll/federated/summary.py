@@ -21,9 +21,13 @@ _BASE = SECURE_RANGE / 2
 class Summary:
     """The layout of the vector in which a client reports its metrics.
 
-    The vector has the value of each name. With `states`, a flag for each name follows, which is 1 if the states do not
-    give that value, and then the states. These are divided by the samples, so that every element is a mean.
-    not_means: the names for which the mean over clients is not the value over all samples.
+    The vector begins with the value of each metric. With `states`, two more parts follow. The first is a flag for each
+    metric, which is 1 if its value cannot be computed from the state variables. The second is those variables, divided
+    by the client's sample count so that every element is a mean.
+
+    names: the metrics' names.
+    states: the state variables of a Keras model's metrics, if they are reported.
+    not_means: the metrics, such as AUC, whose mean over clients is not their value over all samples.
     """
 
     names: tuple[str, ...] = ()
@@ -35,7 +39,10 @@ class Summary:
         return len(self.names) + (len(self.names) + self.states.count if self.states else 0)
 
     def vector(self, values: Mapping[str, float], samples: int) -> np.ndarray:
-        """Returns a client's vector. Call it right after the client has computed these values."""
+        """Returns the vector that reports a client's metric `values`.
+
+        Call it right after the client has computed them, since it reads the metrics' current state variables.
+        """
         if not samples:
             return np.zeros(self.length)
         means = np.array([values.get(name, np.nan) for name in self.names], np.float64)
@@ -60,7 +67,7 @@ def split(vector: np.ndarray, samples: int) -> np.ndarray:
 
 
 class Totals:
-    """Adds up vectors, weighted by their samples."""
+    """Sums the clients' metric vectors, each weighted by its client's sample count."""
 
     def __init__(self, summary: Summary) -> None:
         self.summary = summary

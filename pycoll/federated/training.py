@@ -20,9 +20,9 @@ class Training:
         self._clients, self._schema, self._model = clients, schema, schema.model
 
     def train(self, client: int, parameters: np.ndarray, round: int) -> np.ndarray:
-        """Trains a client, and returns the exchanged part of its new parameters.
+        """Trains a client, and returns the part of its new parameters that rounds exchange.
 
-        Raises InvalidArgument if it has changed frozen weights, or buffers that have no role.
+        Raises InvalidArgument if the client has changed frozen weights, or buffers that are neither averaged nor local.
         """
         model, given = self._model, self._client_input(parameters)
         layout = model.layout
@@ -45,7 +45,11 @@ class Training:
 
     @contextmanager
     def lent(self, parameters: np.ndarray, client: int | None) -> Iterator[np.ndarray]:
-        """Yields a client's own copy of the parameters, for methods other than train(). client: None for the server."""
+        """Yields a copy of the parameters to pass to a clients' method other than train(), such as evaluate().
+
+        On exit, it restores the model's frozen weights.
+        client: the client's number, or None if the server evaluates.
+        """
         given = self._client_input(parameters)
         try:
             with self._checking_for_changes(client, given):
@@ -57,7 +61,10 @@ class Training:
 
     @contextmanager
     def _checking_for_changes(self, client: int | None, given: np.ndarray) -> Iterator[None]:
-        """Raises InvalidArgument for changes that would stay in this process's model, and reach its other clients."""
+        """Raises InvalidArgument if the block changes model tensors that are neither exchanged nor restored afterwards.
+
+        Such a change would stay in this process's model, and reach the other clients that share the model.
+        """
         clients, layout = self._clients, self._model.layout
         if not layout:
             with clients._keeping_other_weights() if isinstance(clients, KerasClients) else nullcontext():
@@ -75,9 +82,9 @@ class Training:
             )
 
     def _client_input(self, parameters: np.ndarray) -> np.ndarray:
-        """Returns the array to give a client.
+        """Returns the flat parameters to pass to a client.
 
-        It includes frozen weights, which can be large, only if they may be used.
+        Frozen weights can be large, so they are inserted only if user code may see the array or has unfrozen a weight.
         """
         model = self._model
         if not (model.layout and model.base and model.shows_frozen):
@@ -109,10 +116,13 @@ class Training:
         model.layout.freeze_again()
 
     def _changed_whole_array(self, changed: list[str], given: np.ndarray, client_copy: np.ndarray) -> bool:
-        """Returns whether the client changed the flat array as a whole, as with noise or scaling, and not the model.
+        """Returns whether a client changed frozen weights only by a change to its whole flat array, such as noise.
 
-        Such a client does not mean to train the frozen weights. client_copy: the client's copy of `given`, whose memory
-        the model's tensors may share.
+        Such a client does not mean to train the frozen weights.
+
+        changed: the names of the frozen tensors that have changed.
+        given: the flat array before training.
+        client_copy: the client's copy of `given`, whose memory the model's tensors may share.
         """
         layout = self._model.layout
         assert layout is not None

@@ -76,7 +76,7 @@ def facts(
 ) -> dict[str, object]:
     """Returns the arguments that must be the same on all ranks.
 
-    Functions count by name, since their data may differ.
+    Functions are compared only by name, since the data that they hold may differ between ranks.
     """
 
     def name(function: Any) -> str:

@@ -35,8 +35,9 @@ def reduce_groups(
 ) -> list[tuple[Any, int]]:
     """Reduces each key's values with `reducer`, and writes the results to `record_log`.
 
-    Equal keys in `pairs` are adjacent, and are one object.
-    check: called for each value and each result. Returns: the most frequent keys, with their numbers of values.
+    Returns the most frequent keys, each with its number of values.
+    pairs: (key, value) pairs in which equal keys are adjacent, and are the same object.
+    check: called for each value and each result; it may raise to abort.
     """
     counts: list[tuple[int, int, Any]] = []  # values, tie-break, key
     tie = itertools.count()

@@ -66,8 +66,8 @@ def run(
             By default, 1 GiB more than the process has.
         folder: where records that do not fit spill to unnamed files; by default the system's temporary directory.
         comm: the communicator, by default ``pycoll.init()``.
-        progress: called as progress(phase, done, all) about 20 times a second, in a thread, phase being "map" (bytes)
-            or "reduce" (bytes).
+        progress: called on rank 0 as progress(phase, done, all) about 20 times a second, in a thread. The phase is
+            "map" or "reduce"; `done` and `all` are bytes.
         on_failure: with "continue", if ranks are lost after all have entered this call, the survivors map the lost
             ranks' splits again, keep their own map output, and resume from the shuffle. Rank-local records cannot be
             mapped again.

@@ -1,4 +1,4 @@
-"""Built-in map functions, which run in the C++ core and are limited only by the memory lookups of words."""
+"""Built-in map functions. They run in the C++ core, where only the memory lookup of each word limits their speed."""
 
 from collections.abc import Iterable, Iterator
 

@@ -55,7 +55,7 @@ class Memory:
 
     @property
     def records(self) -> int:
-        """The bytes for the pairs that map emits."""
+        """The bytes of memory for the pairs that map emits, beyond which they spill to disk."""
         return self.left * 3 // 4 - 3 * self.block
 
     @property
@@ -69,14 +69,15 @@ class Memory:
         return self.left // 16
 
     def too_large(self, parts: list[list[Segments]], fold: str) -> bool:
-        """Returns whether merging these segments would exceed the budget, with each one's largest record in memory.
+        """Returns whether a merge of these sorted segments would take over half of the budget.
 
-        Sets are exempt, since the merged set would take the same bytes.
+        A merge may hold each segment's largest record at once. The fold "set" is exempt, since the merged set would
+        take the same bytes.
         """
         return fold != "set" and sum(s.largest for part in parts for s in part) > self.left // 2
 
     def round(self, ranks: int) -> int:
-        """Returns the bytes sent to each rank in one round of the shuffle."""
+        """Returns the most bytes to send to each rank in one round of the shuffle."""
         return min(max(self.left // (8 * ranks), _MIN_BUFFER), 4 << 20)
 
     def buffer(self, files: int) -> int:

@@ -62,15 +62,18 @@ class Output:
         self.folder, self.options = os.fspath(folder).rstrip("/"), options
         self.format, self._comm, self._overwrite = format, comm, overwrite
         self.old: list[str] = []  # the shards of an earlier job
-        self._written: str | None = None  # the path of this rank's file, until all ranks have published theirs
+        self._unpublished_path: str | None = None  # the path of this rank's file, until all ranks have published theirs
 
     @property
     def files(self) -> list[str]:
         """URLs of all ranks' files."""
-        return [f"{self.folder}/{self._name(rank)}" for rank in range(self._comm.size)]
+        return [f"{self.folder}/{self._shard_name(rank)}" for rank in range(self._comm.size)]
 
     def prepare(self) -> None:
-        """Creates the folder, on rank 0. Raises InvalidArgument if it has shards that are not to be replaced."""
+        """Creates the output folder, and lists an earlier job's shards in it. Only rank 0 calls it.
+
+        Raises InvalidArgument if there are such shards and `overwrite` is false.
+        """
         system, path = self._system_and_path()
         system.makedirs(path, exist_ok=True)
         entries = system.ls(path, detail=True)
@@ -81,42 +84,42 @@ class Output:
             )
 
     def write(self, merge: Merge, kinds: Kinds, bytes: int, step: Callable[[], None]) -> None:
-        """Writes all records of `merge` to a temporary file, about `bytes` at a time, and calls `step` after each."""
+        """Writes all records of `merge` to a temporary file, about `bytes` at a time. Calls `step` after each write."""
         system, path = self._system_and_path()
-        self._written = f"{path}/.{self._name(self._comm.rank)}.draft"
-        with system.open(self._written, "wb") as file:
+        self._unpublished_path = f"{path}/.{self._shard_name(self._comm.rank)}.draft"
+        with system.open(self._unpublished_path, "wb") as file:
             if self.format == "parquet":
                 write_parquet(file, merge, kinds.keys, kinds.values, bytes, step)
                 return
-            for piece in _lines(merge, bytes) if self.format == "tsv" else _json_lines(merge, bytes):
+            for piece in _tsv_lines(merge, bytes) if self.format == "tsv" else _json_lines(merge, bytes):
                 file.write(piece)
                 step()
 
     def publish(self) -> None:
         """Gives all ranks' temporary files their final names, and then deletes an earlier job's shards. Collective."""
         system, path = self._system_and_path()
-        name = f"{path}/{self._name(self._comm.rank)}"
+        name = f"{path}/{self._shard_name(self._comm.rank)}"
         with agreement(self._comm, "mapreduce"):
-            system.mv(self._written, name)
-            self._written = name
-        self._written = None
+            system.mv(self._unpublished_path, name)
+            self._unpublished_path = name
+        self._unpublished_path = None
         with agreement(self._comm, "mapreduce"):
-            new = {self._name(rank) for rank in range(self._comm.size)}
+            new = {self._shard_name(rank) for rank in range(self._comm.size)}
             for old in self.old:
                 if basename(old) not in new and system.exists(old):
                     with suppress(FileNotFoundError):  # Another rank that shares the folder has deleted it.
                         system.rm(old)
 
     def move(self, comm: Communicator, *, begun: bool) -> None:
-        """Restarts on the survivors' communicator, and deletes what any rank of the old one has written. Collective.
+        """Switches to `comm`, the survivors' communicator, and deletes the files of the failed attempt. Collective.
 
         begun: whether all ranks have learned which existing shards belong to an earlier job. If not, nothing was
-        written yet.
+            written yet.
         """
         system, path = self._system_and_path()
-        written = [self._name(rank) for rank in range(self._comm.size) if begun]
+        written = [self._shard_name(rank) for rank in range(self._comm.size) if begun]
         with agreement(comm, "mapreduce"):
-            self._written, kept = None, set(map(basename, self.old))
+            self._unpublished_path, kept = None, set(map(basename, self.old))
             for name in [f".{name}.draft" for name in written] + [name for name in written if name not in kept]:
                 if comm.rank == 0 and system.exists(f"{path}/{name}"):
                     system.rm(f"{path}/{name}")
@@ -124,13 +127,13 @@ class Output:
 
     def discard(self) -> None:
         """Deletes this rank's file, unless it has been published."""
-        if not self._written:
+        if not self._unpublished_path:
             return
         system, _ = self._system_and_path()
-        if system.exists(self._written):
-            system.rm(self._written)
+        if system.exists(self._unpublished_path):
+            system.rm(self._unpublished_path)
 
-    def _name(self, rank: int) -> str:
+    def _shard_name(self, rank: int) -> str:
         return f"part-{rank:05}-of-{self._comm.size:05}.{self.format}"
 
     def _system_and_path(self) -> tuple[Any, str]:
@@ -138,7 +141,7 @@ class Output:
         return system, path.rstrip("/")
 
 
-def _lines(merge: Merge, bytes: int) -> Iterator[Any]:
+def _tsv_lines(merge: Merge, bytes: int) -> Iterator[Any]:
     while piece := merge.lines(bytes):
         yield piece
 

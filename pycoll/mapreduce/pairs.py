@@ -10,7 +10,7 @@ _MAX_COMBINED_KEYS = 65536  # With this many keys, combined() passes its pairs o
 
 
 def mapped(map: Callable[[Any], Pairs], records: Iterable[Any], check: Callable[[], None]) -> Iterator[Pairs]:
-    """Yields the pairs that `map` gives for each record, and calls `check` before each."""
+    """Yields the pairs that `map` gives for each record. Calls `check`, which may raise, before each record."""
     for record in records:
         check()
         try:
@@ -23,7 +23,10 @@ def mapped(map: Callable[[Any], Pairs], records: Iterable[Any], check: Callable[
 
 
 def combined(pairs: Pairs, combine: Callable[[Any, Any], Any]) -> Iterator[tuple[Any, Any]]:
-    """Yields the pairs with the values of equal keys folded by `combine`, in a table of a limited number of keys."""
+    """Yields the pairs with the values of equal keys folded by `combine`.
+
+    Its table is flushed whenever it is full, so a key may be yielded more than once.
+    """
     values: dict[Any, Any] = {}
     for pair in pairs:
         if not isinstance(pair, tuple) or len(pair) != 2:

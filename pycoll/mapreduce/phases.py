@@ -29,7 +29,7 @@ from .sources.text import Text, check_positions
 
 
 class Phases:
-    """The phases of one run on one rank."""
+    """Runs the phases of one MapReduce job on this rank, and holds the job's state between them."""
 
     def __init__(
         self,
@@ -50,18 +50,18 @@ class Phases:
         self.stats = Stats()
         self.continues = continues
         self.watchdog = self._make_watchdog()
-        self._assigned: dict[int, list[Split]] = {}  # the splits that each member has mapped or is to map
-        self._splits: list[Split] = []  # those that this rank has yet to map
+        self._splits_by_member: dict[int, list[Split]] = {}  # the splits that each member has mapped or is to map
+        self._unmapped_splits: list[Split] = []  # those that this rank has yet to map
         self._total_bytes = 0  # bytes of all splits
         self.phase, self.prepared = "prepare", False
         self._done_bytes = 0
         self._budget = memory
 
     def prepare(self, source: Source, map: Any) -> None:
-        """Finds the splits, and assigns them to the ranks. An error about the files is raised on all ranks."""
+        """Divides the input files into splits, and assigns these to the ranks. A file error is raised on all ranks."""
         begin = time.perf_counter()
         splits: list[Split] = []
-        self._assigned, self._splits = {}, []
+        self._splits_by_member, self._unmapped_splits = {}, []
         with agreement(self.comm, "mapreduce"):
             self.memory = Memory.of(self._budget, self.comm.rank)
             RecordLog(self.folder)  # This raises if the folder cannot be written.
@@ -73,20 +73,20 @@ class Phases:
         splits = self.comm.broadcast_object(splits)
         self.stats.seconds["prepare"] = time.perf_counter() - begin
         if isinstance(source, Records):
-            self._splits = [Split("", 0, 0)]
+            self._unmapped_splits = [Split("", 0, 0)]
         else:
             self._assign(splits)
         self.prepared = True
 
     def _assign(self, splits: list[Split]) -> None:
-        """Divides these splits among the ranks, all of which pass the same list."""
+        """Divides these input splits among the ranks. All ranks must pass the same list."""
         self._total_bytes = sum(split.nbytes for split in splits)
         for rank, (member, member_splits) in enumerate(
             zip(self.comm.members, share(splits, self.comm.size), strict=True)
         ):
-            self._assigned.setdefault(member, []).extend(member_splits)
+            self._splits_by_member.setdefault(member, []).extend(member_splits)
             if rank == self.comm.rank:
-                self._splits += member_splits
+                self._unmapped_splits += member_splits
 
     def close(self) -> None:
         """Closes the watchdog and the job's own communicator. Collective among the ranks that have not failed."""
@@ -115,14 +115,14 @@ class Phases:
     def _redistribute(self, comm: Communicator, source: Source) -> None:
         """Assigns the lost ranks' splits to the survivors, which map them and shuffle again. Collective."""
         self.comm = comm
-        lost = [member for member in self._assigned if member not in comm.members]
+        lost = [member for member in self._splits_by_member if member not in comm.members]
         if isinstance(source, Records):
             raise Error("mapreduce: lost ranks held the only copy of some records")
         log.info("mapreduce: in %s, ranks %s were lost; continuing with world size %d", self.phase, lost, comm.size)
         if self.watchdog.error:  # It has given up and stopped the collector, perhaps in the middle of a split.
             self._collector = Collector(self.fold, self.order, self.memory.records, self.folder)
-            self._splits = list(self._assigned[comm.members[comm.rank]])
-        self._assign([split for member in lost for split in self._assigned.pop(member)])
+            self._unmapped_splits = list(self._splits_by_member[comm.members[comm.rank]])
+        self._assign([split for member in lost for split in self._splits_by_member.pop(member)])
         self.watchdog = self._make_watchdog()
         # If any rank has not received the splits, all start over.
         self.prepared = bool(comm.allreduce(np.array([self.prepared]), "min")[0])
@@ -154,14 +154,14 @@ class Phases:
 
         def work() -> None:
             collector.resume()
-            while self._splits:
-                split = self._splits[0]
+            while self._unmapped_splits:
+                split = self._unmapped_splits[0]
                 if isinstance(source, Text) and isinstance(map, (Words, Positions)) and source.is_utf8():
                     self._map_text(source, split, map, collector)
                 else:
                     self._map_records(source, split, map, combine, counts, collector)
                 self._done_bytes += split.nbytes
-                del self._splits[0]
+                del self._unmapped_splits[0]
             collector.finish()
 
         self.watchdog.run(
@@ -172,7 +172,7 @@ class Phases:
         self.stats.seconds["map"] = self.stats.seconds.get("map", 0) + time.perf_counter() - begin
 
     def _map_text(self, source: Text, split: Split, map: Words | Positions, collector: Collector) -> None:
-        """Maps a split of UTF-8 text as bytes, without decoding its lines, in the core where it can."""
+        """Maps a split of UTF-8 text as bytes, without decoding its lines; in the C++ core if `reduce` is built in."""
         folds = self.fold != "none"
         # As Python objects, words take several times their bytes.
         block = self.memory.block if folds else max(self.memory.block // 8, 64 << 10)
@@ -197,7 +197,7 @@ class Phases:
     def shuffle(self, keeps_keys: bool) -> list[Segments]:
         """Shuffles the mapped records, and returns those that this rank reduces.
 
-        keeps_keys: whether each result has the key that map emitted.
+        keeps_keys: whether reduce leaves the keys unchanged, so that their fit to the output format can be checked now.
         """
         begin, self.phase = time.perf_counter(), "shuffle"
         collector = self._collector
@@ -230,7 +230,11 @@ class Phases:
             Kinds(self._kinds.keys, values).check(self.output.format)
 
     def _partition(self, collector: Collector, cut: Cut) -> list[list[Segments]]:
-        """Returns the segments for each rank. It first merges the runs into one, if they would not fit in memory."""
+        """Returns the segments of sorted records to send to each rank.
+
+        If merging the collector's sorted runs during the shuffle would need too much memory, it first compacts them
+        into one.
+        """
         parts = cut(collector)
         large = self.memory.too_large(parts, self.fold)
         if collector.runs > 1 and (large or self.memory.too_many(collector.runs * self.comm.size)):
@@ -255,7 +259,7 @@ class Phases:
                 merge, record_log = Merge("none", "hash", [record_log.segments()], self.memory.buffer(1)), None
             self._write(self.output, merge, None if reducer else self._progress_callback("reduce", total))
         if reducer:
-            self._warn_of_frequent()
+            self._warn_of_frequent_keys()
         self.stats.peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         self.stats.seconds["reduce"] = time.perf_counter() - begin
         return Result(record_log, self.output.files if self.output else [], self.stats)
@@ -288,7 +292,7 @@ class Phases:
         self.stats.results = merge.taken
         output.publish()
 
-    def _warn_of_frequent(self) -> None:
+    def _warn_of_frequent_keys(self) -> None:
         """Gathers the most frequent keys of all ranks. Rank 0 warns if one of them dominates a rank's work."""
         per_rank = self.comm.allgather_object((self.stats.frequent, self.stats.records))
         frequent = [entry for entries, _ in per_rank for entry in entries]

@@ -95,7 +95,10 @@ def shuffle(
 
 
 def _check_memory(comm: Communicator, parts: list[list[Segments]], fold: str, memory: Memory) -> None:
-    """Raises InvalidArgument on all ranks if a rank's merge could not hold the largest record of each source."""
+    """Raises InvalidArgument on all ranks if one lacks the memory to merge its outgoing or incoming records.
+
+    A merge may hold the largest record of each of its inputs at once.
+    """
     largest = np.array([max((s.largest for s in part), default=0) for part in parts], np.int64)
     others = comm.alltoall(largest)
     others[comm.rank] = 0

@@ -32,7 +32,10 @@ class Budget:
         self.allows(Topic.UPDATE)  # A missing accountant fails now, and not within a round.
 
     def allows(self, topic: Topic) -> bool:
-        """Returns whether the limits allow the party to send one more vector of this topic."""
+        """Returns whether the party's privacy limits allow it to send one more vector of this topic.
+
+        A party with limits sends only updates, since metrics and label counts get no noise.
+        """
         if topic != Topic.UPDATE:
             return not self._has_limits
         budget, delta = self._settings.budget, self._settings.delta
@@ -57,8 +60,8 @@ class Budget:
     def _mechanism(self) -> Mechanism:
         """Returns the privacy mechanism of the next update.
 
-        Raises InvalidArgument if the limits forbid it. It is not cached, since a subclass of Privacy may change its
-        noise.
+        Raises InvalidArgument if it has too little noise for the party's limits. The result is not cached, since a
+        subclass of Privacy may change its noise.
         """
         # A party cannot check how the server samples, so it claims no amplification.
         mechanism, least = Mechanism.of(self._privacy, self._privacy, rate=1.0), self._settings.least_noise

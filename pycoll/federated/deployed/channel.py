@@ -28,7 +28,7 @@ MAX_NOTICE_BYTES = 1000
 PIECE = 1 << 20  # bytes of an array in one message
 
 _HEADER = struct.Struct("<BB6xqqqQQ")
-_FLAGS = 2  # the offset in a header of a request's Form
+_FLAGS_OFFSET = 2  # the offset in a header of a request's Form
 _HEARTBEATS_PER_TIMEOUT = 5  # heartbeats that are sent within the `silence` timeout
 # A peer is refused if it sends more heartbeats than the burst plus the factor times the number that were due.
 _HEARTBEAT_BURST, _HEARTBEAT_RATE_FACTOR = 20, 4
@@ -38,8 +38,9 @@ class Header(NamedTuple):
     """The fixed-size header of a request or a reply.
 
     number: in a request, the last round in which the party's update was aggregated, or -1; in a reply, the party's
-    number of samples. own, common: the sizes in bytes of the two arrays that follow: this party's own, and the one that
-    all parties get. A reply has only the first.
+        number of samples.
+    own: the size in bytes of the first array that follows, which is specific to this party.
+    common: the size in bytes of the second array, which all parties get. A reply has none.
     """
 
     kind: int
@@ -54,8 +55,9 @@ class Header(NamedTuple):
 class Channel:
     """A connection between a server and one party that carries headers, arrays and heartbeats.
 
-    Methods raise OSError, and ValueError for a malformed message. silence: the timeout of each wait, in seconds.
-    One thread reads. Any may send, or close.
+    Only one thread may read; any thread may send or close. Methods raise OSError if the connection fails, and
+    ValueError for a malformed message.
+    silence: the timeout of each wait, in seconds.
     """
 
     def __init__(self, connection: SecureConnection, silence: float) -> None:
@@ -63,14 +65,14 @@ class Channel:
         self.sent = self.received = 0  # bytes
         self.last_received_at = time.monotonic()  # when the last header or heartbeat was read
         self.flags = 0  # of the last header
-        self._heartbeats, self._send_lock = 0, threading.Lock()
+        self._heartbeats_received, self._send_lock = 0, threading.Lock()
         self._compressor = Compressor() if lossless_mode() in ("on", "auto") else None
 
     def send(self, header: Header, *arrays: np.ndarray, flags: int = 0) -> None:
         """Sends a header, into which it writes the sizes of the uint8 arrays, and then the arrays."""
         with self._send_lock:
             packed = bytearray(_HEADER.pack(*Header(*header[:5], *(array.size for array in arrays))))
-            packed[_FLAGS] = flags
+            packed[_FLAGS_OFFSET] = flags
             self.connection.send(bytes(packed), self.silence)
             self.sent += _HEADER.size
             for array in arrays:
@@ -97,20 +99,20 @@ class Channel:
         self.last_received_at = time.monotonic()
         if len(message) == _HEADER.size:
             self.received += _HEADER.size
-            self.flags = message[_FLAGS]
+            self.flags = message[_FLAGS_OFFSET]
             return Header(*_HEADER.unpack(message))
         if message:
             raise ValueError(f"it sent a header of {len(message)} bytes, wanted {_HEADER.size}")
-        self._heartbeats += 1
+        self._heartbeats_received += 1
         elapsed = self.last_received_at - self.connection.opened
-        if self._heartbeats > _HEARTBEAT_BURST + _HEARTBEAT_RATE_FACTOR * elapsed / self.interval:
-            raise ValueError(f"it sent {self._heartbeats} heartbeats, wanted one in {self.interval:g} s")
+        if self._heartbeats_received > _HEARTBEAT_BURST + _HEARTBEAT_RATE_FACTOR * elapsed / self.interval:
+            raise ValueError(f"it sent {self._heartbeats_received} heartbeats, wanted one in {self.interval:g} s")
         return None
 
     def fill(self, array: np.ndarray) -> np.ndarray:
         """Receives into `array` the next bytes of an array that a header has announced, and returns `array`.
 
-        Its size must be a multiple of PIECE, or else that of all remaining bytes.
+        The size of `array` must be a multiple of PIECE, or equal the number of bytes that remain.
         """
         for begin in range(0, array.size, PIECE):
             piece = array[begin : begin + PIECE].data

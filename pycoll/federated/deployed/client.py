@@ -46,29 +46,32 @@ _CONNECT_TIMEOUT = 10.0  # seconds for one attempt, until the server has answere
 _RETRY_DELAYS = 0.02, 1.0  # seconds between two attempts to connect: at first, and at most
 _WARN_AFTER = 2.0  # seconds of failed attempts after which the cause is logged
 _MAX_CLIENTS = 1 << 20
-_SERVER = "server"  # the name in its certificate, unless the policy has another
+_SERVER_NAME = "server"  # the name in its certificate, unless the policy has another
 
 
 class Client:
     """A party's side of a deployed federation, which answers the server's requests.
 
-    entries: how many clients' data the process has. Raises InvalidArgument.
+    Raises InvalidArgument if the party has no data, or if its identity, state file or privacy limits are unusable.
+    entries: the number of clients whose data this process has.
     """
 
     def __init__(self, settings: Party, schema: Schema, host: Host, entries: int) -> None:
         if not entries:
             raise InvalidArgument("Party: the clients are empty, wanted this party's data as their one entry")
-        self._settings, self._schema, self._host, self._entries = settings, schema, host, entries
+        self._settings, self._schema, self._host, self._data_entry_count = settings, schema, host, entries
         self._guard = guard_of(settings)
         warn_of_unknown("Party")
         self._dialer = Dialer(settings.address, key_of(self._guard))
-        self._caller = f"Federation.run: party {self._guard.identity.party!r}"
+        self._error_prefix = f"Federation.run: party {self._guard.identity.party!r}"
         self._state = PartyState(settings, schema, self._guard.identity.party)
         self.ledger = self._state.ledger
         self._budget = Budget(settings, schema.method, self.ledger)
-        self._client = self._clients = 0  # this party's number and the number of clients, from the server
-        self._last: tuple[int, ...] = ()  # the kind, topic and round of the request that it has answered last
-        self._common = np.empty(0, np.uint8)  # This buffer is reused for each request's parameters.
+        self._client = self._client_count = 0  # this party's number and the number of clients, from the server
+        self._last_answered_step: tuple[
+            int, ...
+        ] = ()  # the kind, topic and round of the request that it has answered last
+        self._parameter_buffer = np.empty(0, np.uint8)  # This buffer is reused for each request's parameters.
 
     def take_part(self, round: int) -> tuple[int, np.ndarray]:
         """Answers requests until the server ends a run at a round later than `round`, reconnecting if necessary.
@@ -81,7 +84,7 @@ class Client:
             try:
                 start_thread("pycoll heartbeat", partial(_send_heartbeats, channel, ended))
                 if (final := self._answer_requests(channel)) and final.round > round:
-                    self._common = np.empty(0, np.uint8)
+                    self._parameter_buffer = np.empty(0, np.uint8)
                     return final.round, final.common.view(self._schema.dtype)
             finally:
                 ended.set()
@@ -95,14 +98,16 @@ class Client:
                 return self._handshake(min(_CONNECT_TIMEOUT, timeout))
             except Denied as error:
                 raise TransportError(
-                    f"{self._caller} failed mutual authentication with {address}: {printable(error)}"
+                    f"{self._error_prefix} failed mutual authentication with {address}: {printable(error)}"
                 ) from None
             except (OSError, ValueError) as error:
                 if isinstance(error, InvalidArgument):
                     raise
                 why = printable(getattr(error, "strerror", None) or error)
             if (waited := time.monotonic() - begin) >= timeout:
-                raise Timeout(f"{self._caller} could not connect to the server at {address} in {timeout:g} s: {why}")
+                raise Timeout(
+                    f"{self._error_prefix} could not connect to the server at {address} in {timeout:g} s: {why}"
+                )
             if waited > _WARN_AFTER and not has_warned:
                 log.warning("federation: trying to connect to %s for up to %g s: %s", address, timeout, why)
                 has_warned = True
@@ -127,22 +132,23 @@ class Client:
     def _identity_mismatch(self, connection: SecureConnection) -> str:
         """Returns why the peer is not this party's server, or "" if it is.
 
-        The role alone does not suffice, since parties and ranks may have it too.
+        It checks the name in the peer's certificate besides the permission "join", which parties and ranks may have
+        too.
         """
         peer = connection.peer
         if denial := self._guard.denial(peer, ["join"]):
             return denial.sentence
-        if peer.party == _SERVER or self._guard.policy.join == (f"party:{peer.party}",):
+        if peer.party == _SERVER_NAME or self._guard.policy.join == (f"party:{peer.party}",):
             return ""
         return (
-            f"it is {peer}, wanted party {_SERVER!r}; a server of another name needs "
+            f"it is {peer}, wanted party {_SERVER_NAME!r}; a server of another name needs "
             '{"join": ["party:NAME"]} in the policy.json of each party'
         )
 
     def _read_welcome(self, answer: object) -> float:
-        """Reads the server's handshake reply, and returns its `silence` timeout.
+        """Reads the server's handshake reply, and returns the server's `silence` timeout in seconds.
 
-        Raises ConnectionError if another attempt may succeed.
+        Raises ConnectionError if the server has refused this party, but another attempt to connect may succeed.
         """
         fields = answer if isinstance(answer, dict) else {}
         if reason := fields.get("reason"):
@@ -159,13 +165,16 @@ class Client:
         are_numbers = type(client) is int and type(clients) is int and isinstance(silence, (int, float))
         are_numbers &= bool(re.fullmatch("[0-9a-f]+", updated := str(fields.get("updated", 0))))
         if not (are_numbers and 0 <= client < clients <= _MAX_CLIENTS and 0 < silence < math.inf):
-            raise TransportError(f"{self._caller} got {printable(answer)} from the server, wanted a handshake reply")
-        if self._entries not in (1, clients):
+            raise TransportError(
+                f"{self._error_prefix} got {printable(answer)} from the server, wanted a handshake reply"
+            )
+        if self._data_entry_count not in (1, clients):
             raise InvalidArgument(
-                f"{self._caller} has data of {self._entries} clients, wanted its own alone or that of all {clients}"
+                f"{self._error_prefix} has data of {self._data_entry_count} clients, wanted its own alone "
+                f"or that of all {clients}"
             )
         self._schema.model.follow(updated)
-        self._client, self._clients = client, clients
+        self._client, self._client_count = client, clients
         log.info("federation: connected to %s as client %d of %d", self._settings.address, client, clients)
         return silence
 
@@ -183,7 +192,7 @@ class Client:
                 return None
             except ValueError as error:
                 raise TransportError(
-                    f"{self._caller} refuses the server at {self._settings.address}: {error}"
+                    f"{self._error_prefix} refuses the server at {self._settings.address}: {error}"
                 ) from None
             self._state.check_ledger(counted)
             if request.kind == Kind.STOP:
@@ -215,16 +224,18 @@ class Client:
                 f"method of client {self._client} does not allow"
             )
         own, common = self._schema.with_form(form).request_bytes(
-            kind, Topic.UPDATE if kind == Kind.STOP else topic, self._clients
+            kind, Topic.UPDATE if kind == Kind.STOP else topic, self._client_count
         )
         if header.own not in own or header.common not in common:
             raise ValueError(
                 f"it announces {header.own} and {header.common} bytes, wanted at most {own[-1]} and {common[-1]}"
             )
         blob = channel.fill(np.empty(header.own, np.uint8))
-        if self._common.size != header.common:
-            self._common = np.empty(header.common, np.uint8)
-        request = Request(kind, header.round, {self._client: blob}, channel.fill(self._common), topic, form, config)
+        if self._parameter_buffer.size != header.common:
+            self._parameter_buffer = np.empty(header.common, np.uint8)
+        request = Request(
+            kind, header.round, {self._client: blob}, channel.fill(self._parameter_buffer), topic, form, config
+        )
         return request, header.number
 
     def _next_header(self, channel: Channel) -> Header:
@@ -236,13 +247,13 @@ class Client:
         return header
 
     def _reply_to(self, request: Request, counted: int) -> Reply:
-        before, self._last = self._last, (request.kind, request.topic, request.round)
-        if request.kind > Kind.KEYS and before != (request.kind - 1, *self._last[1:]):
-            self._last = ()  # It was started again within a secure sum, and has lost its keys.
+        before, self._last_answered_step = self._last_answered_step, (request.kind, request.topic, request.round)
+        if request.kind > Kind.KEYS and before != (request.kind - 1, *self._last_answered_step[1:]):
+            self._last_answered_step = ()  # It was started again within a secure sum, and has lost its keys.
             return request.reply(self._client)
         # A secure sum is refused at its first step, so that the party does not count as one of its dropouts.
         if request.kind in (Kind.PLAIN, Kind.KEYS) and not self._budget.allows(request.topic):
-            self._last = ()
+            self._last_answered_step = ()
             return request.reply(self._client, DECLINED)
         has_feedback = (request.kind, request.topic) == (Kind.PLAIN, Topic.UPDATE) and self._state.has_feedback
         if has_feedback:

@@ -33,15 +33,18 @@ Place = str | os.PathLike[str] | None
 class Server:
     """The server of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate serve` makes one.
 
-    port, host: where it listens; "" is all interfaces. parties: the names in their certificates; a party's place in
-    the list is its client number. identity: a folder of `pycoll keys`, with the role member; by default
-    PYCOLL_IDENTITY. state: a file that is written after each round, and that a restarted server resumes from, which
-    privacy requires; encrypt: its key. audit: the audit log; by default PYCOLL_AUDIT.
-
-    least: the minimum number of parties for a round; by default the fewest that the method needs. wait: seconds that a
-    starting server waits for the remaining parties once it has `least`. silence: seconds without a message or heartbeat
-    after which either end disconnects. timeout: seconds that the server waits for `least` parties before it raises
-    Timeout, and for answers if the method has no deadline.
+    port, host: where the server listens; "" is all interfaces.
+    parties: the names in the parties' certificates; a party's place in the list is its client number.
+    identity: a folder made by `pycoll keys`, with a certificate of the role "member"; by default PYCOLL_IDENTITY.
+    state: a file that is written after each round, and that a restarted server resumes from. A method with privacy
+        requires it.
+    encrypt: the key that encrypts the state file.
+    audit: the path of the audit log; by default PYCOLL_AUDIT.
+    least: the minimum number of parties for a round; by default the fewest that the method needs.
+    wait: seconds that a starting server waits for the remaining parties once `least` have connected.
+    silence: seconds without a message or heartbeat after which either end disconnects.
+    timeout: seconds that the server waits for `least` parties before it raises Timeout, and for answers if the method
+        has no deadline.
     """
 
     port: int
@@ -79,9 +82,12 @@ class Server:
 class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
-    address: "host:port" of the server, whose certificate must have the name "server", or the only one under `join` in
-    the party's policy. identity: a folder of `pycoll keys`, with the role client; by default PYCOLL_IDENTITY. state: a
-    file that keeps its privacy ledger and a codec's residual across restarts, which privacy requires; encrypt: its key.
+    address: "host:port" of the server. The server's certificate must have the name "server", or the only name under
+        `join` in the party's policy.
+    identity: a folder made by `pycoll keys`, with a certificate of the role "client"; by default PYCOLL_IDENTITY.
+    state: a file that keeps the party's privacy ledger and error-feedback residual across restarts. A method with
+        privacy requires it.
+    encrypt: the key that encrypts the state file.
     timeout: seconds that the party keeps trying to connect before it raises Timeout.
 
     budget: the party refuses a round that would raise its own epsilon at `delta` above this value; needs `state`.
@@ -119,7 +125,10 @@ def as_text(deployment: Server | Party) -> str:
 
 
 def deployment_of(given: object, ranks: int) -> Server | Party | None:
-    """Returns the given deployment, or else the one that `pycoll federate` has set. Raises InvalidArgument."""
+    """Returns the given deployment, or else the one that `pycoll federate` has put in the environment, or None.
+
+    Raises InvalidArgument if it is not a valid Server or Party, or if `ranks`, the world size, is above 1.
+    """
     if given is None and (text := variables.text(VARIABLE)):
         settings = json.loads(text)
         given = Server(**settings) if "parties" in settings else Party(**settings)
@@ -135,12 +144,18 @@ def deployment_of(given: object, ranks: int) -> Server | Party | None:
 
 
 def path_of(given: Place, variable: str = "") -> Path | None:
-    """Returns the given path as an absolute one, since the program may change directory; or else that in `variable`."""
+    """Returns `given` as an absolute path, since the program may change directory.
+
+    If no path is given, it returns the one in the environment variable `variable`, or None.
+    """
     return Path(given).expanduser().absolute() if given else variables.path(variable)
 
 
 def guard_of(deployment: Server | Party) -> Guard:
-    """Returns the Guard of the deployment's identity. Raises InvalidArgument if the other side would refuse it."""
+    """Returns the Guard, which holds the credentials and access policy of this server or party.
+
+    Raises InvalidArgument if there is no certificate, or if the other side would refuse it.
+    """
     from ...runtime.security.rank_guard import Sources, guard_of_rank
 
     caller, is_server = type(deployment).__name__, isinstance(deployment, Server)

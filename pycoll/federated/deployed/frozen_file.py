@@ -15,28 +15,30 @@ from ..state_file import read_state, write_state
 class FrozenFile:
     """Writes and reads the file with a deployed server's frozen weights.
 
-    The file is a state dict with only parameters. Its entry "of" identifies the state dicts that it belongs to: it
-    equals their entry "model".
+    The file is a state dict with only parameters. Its key "of" identifies the server's state dicts that it belongs to:
+    they have the same value under "model".
     """
 
     def __init__(self, state: Path, keys: Keys, model: SharedModel, operation: str) -> None:
         self._path, self._keys, self._model = state.with_name(f"{state.name}.frozen"), keys, model
         self._operation = operation
-        self._written: np.ndarray | None = None
+        self._last_written_weights: np.ndarray | None = None
 
     def write(self, parameters: np.ndarray) -> None:
-        """Writes the federation's frozen weights, unless the file has them already. Raises Error."""
-        if not (base := self._model.kept) or base.read() is self._written:
+        """Writes the federation's frozen weights, unless it has written them already. Raises Error on failure."""
+        if not (base := self._model.kept) or base.read() is self._last_written_weights:
             return
         state = {"parameters": base.added_to(parameters), "optimizer": {}, "residuals": {}, "asked": {}}
         state |= entry_of(self._model, is_long=True) | {"of": entry_of(self._model, is_long=False)["model"]}
         write_state(self._path, state, self._keys, None, self._operation)
-        self._written = base.read()
+        self._last_written_weights = base.read()
 
     def complete(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns `state` with the file's frozen weights added, if they differ from the federation's current ones.
+        """Returns the state dict `state` with the file's frozen weights inserted into its parameters.
 
-        Raises InvalidArgument.
+        `state` is returned unchanged if its "model" entry, which has a digest of the frozen weights, equals the current
+        model's. It is also unchanged if the file is missing, or belongs to another state dict or model layout.
+        Raises InvalidArgument if the file or `state` is damaged, or the file is of a model with other parameters.
         """
         model, entry = self._model, state.get("model")
         if not (model.layout and self._path.exists()) or entry == entry_of(model, is_long=False)["model"]:

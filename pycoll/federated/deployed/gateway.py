@@ -35,9 +35,12 @@ _MAX_WARNING_INTERVAL = 300.0  # most seconds between two warnings about straggl
 
 
 class Gateway:
-    """A Link to the parties, which listens inside a `with`. Raises InvalidArgument and TransportError.
+    """The server's Link to its parties. It listens on the server's port while it is entered as a context manager.
 
-    counted: by client, the last round in which its update was aggregated. expected: the clients to wait for at first.
+    Raises InvalidArgument if the method needs more parties or the file descriptors do not suffice, and TransportError
+    if it cannot listen.
+    counted: for each client, the last round in which its update was aggregated, or -1.
+    expected: the clients to wait for before the first round.
     """
 
     def __init__(
@@ -45,28 +48,29 @@ class Gateway:
     ) -> None:
         self.settings, self.schema, self.counted = settings, schema, counted
         self.store = ReplyStore(bool(settings.encrypt))
-        self._guard, self._expected, self._least = guard, set(expected), least_of(settings, schema)
-        self._numbers = {party: client for client, party in enumerate(settings.parties)}
-        self._changed = threading.Condition()  # Its lock guards all attributes below.
+        self._guard, self._expected_clients, self._min_parties = guard, set(expected), least_of(settings, schema)
+        self._client_by_party = {party: client for client, party in enumerate(settings.parties)}
+        self._state_changed = threading.Condition()  # Its lock guards all attributes below.
         self._sessions: dict[int, Session] = {}
         self._rate_limit_until = dict.fromkeys(range(len(counted)), 0.0)  # when each party's leaky bucket is empty
         self._absence_reasons: dict[int, str] = {}  # why each party has gone
-        self._finished: set[int] = set()  # parties that have the final parameters, and may connect for the next run
-        self._audited: set[int] = set()  # the parties whose arrival in this round is in the audit log
+        # parties that have the final parameters, and may connect for the next run
+        self._finished_clients: set[int] = set()
+        self._audited_clients: set[int] = set()  # the parties whose arrival in this round is in the audit log
         self._request: Request | None = None  # the request whose replies the server waits for
         self._replies: deque[Reply] = deque()
         self._posted_at, self._was_party_missing, self._is_open = 0.0, False, False
         self._warn_at = 0.0  # when the log next names those who have not answered
-        self._sent = self._received = 0  # bytes of sessions that have ended
+        self._closed_sent_bytes = self._closed_received_bytes = 0  # bytes of sessions that have ended
         self.has_summaries = True
 
     def __enter__(self) -> Gateway:
-        host, port, parties = self.settings.host, self.settings.port, len(self._numbers)
+        host, port, parties = self.settings.host, self.settings.port, len(self._client_by_party)
         if lacking := allow_descriptors(_DESCRIPTORS_PER_PARTY * parties + 16):
             raise InvalidArgument(
                 f"Server: {parties} parties need {lacking} more file descriptors, wanted a higher ulimit -n"
             )
-        with self._changed:
+        with self._state_changed:
             try:
                 self._listener = Listener(bind(host, port), SERVICE, key_of(self._guard), self._on_hello, is_brief=True)
             except OSError as error:
@@ -77,51 +81,51 @@ class Gateway:
 
     def __exit__(self, *_: object) -> None:
         self._listener.close()
-        with self._changed:
+        with self._state_changed:
             self._is_open = False
             for session in self._sessions.values():
                 session.channel.interrupt()
-            self._changed.wait_for(lambda: not self._sessions, self.settings.silence)
+            self._state_changed.wait_for(lambda: not self._sessions, self.settings.silence)
 
     # ---- For the server's rounds
 
     @property
     def sent(self) -> int:
-        with self._changed:
-            return self._sent + sum(session.channel.sent for session in self._sessions.values())
+        with self._state_changed:
+            return self._closed_sent_bytes + sum(session.channel.sent for session in self._sessions.values())
 
     @property
     def received(self) -> int:
-        with self._changed:
-            return self._received + sum(session.channel.received for session in self._sessions.values())
+        with self._state_changed:
+            return self._closed_received_bytes + sum(session.channel.received for session in self._sessions.values())
 
     def present(self) -> list[int]:
-        with self._changed:
+        with self._state_changed:
             return sorted(self._sessions)
 
     def await_parties(self) -> None:
-        """Waits until enough parties are idle for a round. Raises Timeout."""
-        with self._changed:
+        """Waits until enough parties are connected and idle for a round. Raises Timeout after Server.timeout."""
+        with self._state_changed:
             self._was_party_missing = False
             while True:
-                if not self._await(lambda: len(self._idle_clients()) >= self._least, self.settings.timeout):
+                if not self._await(lambda: len(self._idle_clients()) >= self._min_parties, self.settings.timeout):
                     raise Timeout(
                         f"Federation.run: the server has {counted(len(self._idle_clients()), 'client')} after "
-                        f"{self.settings.timeout:g} s, wanted at least {self._least}; "
-                        f"{self._describe_unavailable(self._unavailable())}"
+                        f"{self.settings.timeout:g} s, wanted at least {self._min_parties}; "
+                        f"{self._describe_unavailable(self._unavailable_clients())}"
                     )
-                if not self._expected:
+                if not self._expected_clients:
                     break
-                self._await(lambda: not self._expected, self.settings.wait)
-                self._expected.clear()
-            self._audited.clear()
+                self._await(lambda: not self._expected_clients, self.settings.wait)
+                self._expected_clients.clear()
+            self._audited_clients.clear()
 
     def await_missing(self) -> list[int]:
         """Waits for enough parties to retry a round, and returns the idle clients.
 
         Returns [] at once if no party has been missing since the last await_parties().
         """
-        with self._changed:
+        with self._state_changed:
             if not self._was_party_missing:
                 return []
             log.warning("federation: retrying a round that was discarded because clients are missing")
@@ -129,7 +133,7 @@ class Gateway:
             return sorted(self._idle_clients())
 
     def post(self, request: Request, record: Record) -> set[int]:
-        with self._changed:
+        with self._state_changed:
             record(self._idle_clients() & request.clients.keys())
             self._request, self._posted_at = request, time.monotonic()
             self._warn_at = self._posted_at + min(self.settings.silence, _MAX_WARNING_INTERVAL)
@@ -145,8 +149,8 @@ class Gateway:
 
     def next(self, until: float | None) -> Reply | None:
         until = self._posted_at + self.settings.timeout if until is None else until
-        with self._changed:
-            while not self._changed.wait_for(
+        with self._state_changed:
+            while not self._state_changed.wait_for(
                 lambda: self._replies, wait_limit(min(until, self._warn_at) - time.monotonic())
             ):
                 if until <= self._warn_at:
@@ -156,18 +160,21 @@ class Gateway:
             return self._replies.popleft()
 
     def notify(self, client: int, text: str) -> None:
-        with self._changed:
+        with self._state_changed:
             if session := self._sessions.get(client):
                 session.notices.append(text)
 
     def stop(self, round: int, parameters: np.ndarray) -> None:
-        """Sends the final parameters. Parties that are expected or still training have `wait` seconds to fetch them."""
+        """Sends the final parameters to the parties, which ends their run.
+
+        Parties that have yet to connect, or are still training, have Server.wait seconds to fetch them.
+        """
         final = Request(Kind.STOP, round, {}, parameters.view(np.uint8))
-        with self._changed:
+        with self._state_changed:
             self._request = final
             for client in self._idle_clients():
                 self._sessions[client].assign(final)
-            self._await(lambda: not (self._sessions or self._expected), self.settings.wait)
+            self._await(lambda: not (self._sessions or self._expected_clients), self.settings.wait)
             self._await(lambda: all(s.request is not final for s in self._sessions.values()), self.settings.timeout)
 
     def _warn_of_stragglers(self, until: float) -> None:
@@ -191,8 +198,8 @@ class Gateway:
     def _idle_clients(self) -> set[int]:
         return {client for client, session in self._sessions.items() if not session.request}
 
-    def _unavailable(self) -> set[int]:
-        return set(self._numbers.values()) - self._idle_clients()
+    def _unavailable_clients(self) -> set[int]:
+        return set(self._client_by_party.values()) - self._idle_clients()
 
     def _why_unavailable(self, client: int) -> str:
         if (session := self._sessions.get(client)) and session.request:
@@ -212,12 +219,12 @@ class Gateway:
         return "; ".join(some) + f"; and {len(clients) - len(some)} more" * (len(clients) > len(some))
 
     def _await(self, is_over: Callable[[], bool], seconds: float) -> bool:
-        if self._changed.wait_for(is_over, min(seconds, _WARN_AFTER)) or seconds <= _WARN_AFTER:
+        if self._state_changed.wait_for(is_over, min(seconds, _WARN_AFTER)) or seconds <= _WARN_AFTER:
             return is_over()
         is_ending = self._request is not None and self._request.kind == Kind.STOP
-        awaited = self._expected | self._sessions.keys() if is_ending else self._unavailable()
+        awaited = self._expected_clients | self._sessions.keys() if is_ending else self._unavailable_clients()
         log.warning("federation: the server waits up to %g s: %s", seconds, self._describe_unavailable(awaited))
-        return self._changed.wait_for(is_over, wait_limit(seconds - _WARN_AFTER))
+        return self._state_changed.wait_for(is_over, wait_limit(seconds - _WARN_AFTER))
 
     # ---- For sessions
 
@@ -225,30 +232,33 @@ class Gateway:
         return request is self._request
 
     def deliver(self, session: Session, answer: Reply) -> None:
-        with self._changed:
+        with self._state_changed:
             self._replies.append(answer if session.request is self._request else _marked_late(answer))
             session.request = None
-            self._offer_final(session)
-            self._changed.notify_all()
+            self._offer_final_parameters(session)
+            self._state_changed.notify_all()
 
     def remove(self, session: Session, why: str, is_refused: bool) -> None:
         if is_refused:
             session.channel.connection.record_refusal("message", why)
-        with self._changed:
+        with self._state_changed:
             client, request = session.client, session.request
             del self._sessions[client]
             self._absence_reasons[client] = why or "has left"
             if request and request.kind == Kind.STOP and not why:
-                self._finished.add(client)
-            self._sent, self._received = self._sent + session.channel.sent, self._received + session.channel.received
+                self._finished_clients.add(client)
+            self._closed_sent_bytes, self._closed_received_bytes = (
+                self._closed_sent_bytes + session.channel.sent,
+                self._closed_received_bytes + session.channel.received,
+            )
             if request and request.kind != Kind.STOP and request is self._request:
                 self._was_party_missing |= not is_refused
                 self._replies.append(
                     request.reply(client, REFUSED if is_refused else DROPPED, self._absence_reasons[client])
                 )
-            self._changed.notify_all()
+            self._state_changed.notify_all()
 
-    def _offer_final(self, session: Session) -> None:
+    def _offer_final_parameters(self, session: Session) -> None:
         if self._request and self._request.kind == Kind.STOP:
             session.assign(self._request)
 
@@ -256,7 +266,7 @@ class Gateway:
 
     def _on_hello(self, connection: Any, _: str, body: bytes) -> None:
         party = connection.peer.party
-        with self._changed:
+        with self._state_changed:
             party_facts, model = _facts_in(body), self.schema.model
             reason, why = self._refusal(party, party_facts)
             if reason:
@@ -265,11 +275,16 @@ class Gateway:
                 reply(connection, json.dumps({"reason": reason, "why": why, "protocol": VERSION}).encode())
                 self._listener.hang_up(connection)
                 return
-            client, silence = self._numbers[party], self.settings.silence
+            client, silence = self._client_by_party[party], self.settings.silence
             session = Session(self, Channel(connection, silence), client)
             self.has_summaries &= party_facts.get(SUMMARIES) == self.schema.summaries
             self._listener.release(connection)
-            welcome = {"client": client, "clients": len(self._numbers), "silence": silence, "updated": model.updated()}
+            welcome = {
+                "client": client,
+                "clients": len(self._client_by_party),
+                "silence": silence,
+                "updated": model.updated(),
+            }
             frozen = kept.read() if (kept := model.kept) and not model.agrees_with(party_facts, "frozen") else None
             try:
                 start_thread(f"pycoll party {party}", partial(session.serve, welcome, frozen))
@@ -277,18 +292,18 @@ class Gateway:
                 session.close()
                 raise
             self._sessions[client] = session
-            self._expected.discard(client)
-            self._offer_final(session)
-            self._changed.notify_all()
-            if client not in self._audited:
-                self._audited.add(client)
+            self._expected_clients.discard(client)
+            self._offer_final_parameters(session)
+            self._state_changed.notify_all()
+            if client not in self._audited_clients:
+                self._audited_clients.add(client)
                 connection.record("arrival", client=client)
                 log.info("federation: party %r connected", party)
 
     def _refusal(self, party: str, party_facts: dict[str, Any]) -> tuple[str, str]:
         """Returns the reason code and the message with which a party is refused, or two empty strings to admit it."""
-        if (client := self._numbers.get(party)) is None:
-            return "stranger", f"party {party!r} is not among the server's {len(self._numbers)} parties"
+        if (client := self._client_by_party.get(party)) is None:
+            return "stranger", f"party {party!r} is not among the server's {len(self._client_by_party)} parties"
         now = time.monotonic()
         if self._rate_limit_until[client] > now + _CONNECT_BURST / _CONNECT_RATE:
             return "rate", f"party {party!r} calls too often, wanted {_CONNECT_RATE:g} call a second"
@@ -298,7 +313,7 @@ class Gateway:
             self._absence_reasons[client] = why
             log.warning("federation: party %r is refused, since it %s", party, why)
             return "mismatch", f"party {party!r} {why}"
-        if client in self._finished or not self._is_open:
+        if client in self._finished_clients or not self._is_open:
             return "ending", "the server is ending a run"
         if client in self._sessions:
             return "occupied", f"party {party!r} is connected already"

@@ -29,9 +29,9 @@ TRAINING_VERSION = 1  # of its entry "training"
 
 
 def was_announced(marker: Path, round: int) -> bool:
-    """Returns whether `on_round` was called for the state's last round.
+    """Returns whether `on_round` was called for `round`, according to the file `marker`.
 
-    A damaged marker gives False, which at worst repeats a call.
+    A missing or damaged file gives False, which at worst repeats a call.
     """
     try:
         if marker.read_bytes() == b"%d" % round:
@@ -43,13 +43,16 @@ def was_announced(marker: Path, round: int) -> bool:
 
 
 class Journal:
-    """Commits a deployed server's rounds to its state file and audit log, and resumes them. Raises InvalidArgument."""
+    """Commits a deployed server's rounds to its state file and audit log, and resumes from that file after a restart.
+
+    Raises InvalidArgument if the method needs more parties, or the server's identity or files are unusable.
+    """
 
     def __init__(self, settings: Server, schema: Schema) -> None:
         least_of(settings, schema)
         self._settings, self._schema, self._guard = settings, schema, guard_of(settings)
         self._path, self._keys = path_of(settings.state), Keys("Server", settings.encrypt)
-        self._marker = self._path and self._path.with_name(f"{self._path.name}.reported")
+        self._reported_marker_path = self._path and self._path.with_name(f"{self._path.name}.reported")
         if self._path:
             weakref.finalize(self, lock_state(self._path, "Server").close)
             self.ledger = Ledger(read_ledger(self._path, "Server"), partial(write_ledger, self._path))
@@ -61,36 +64,41 @@ class Journal:
         else:
             self.ledger = Ledger()
             log.warning("federation: the server has no --state, so a restart loses the model and begins at round 0")
-        self._counted = [-1] * len(settings.parties)
-        self._present = list(range(len(settings.parties)))
-        self._unannounced: Report | None = None
+        self._last_aggregated_rounds = [-1] * len(settings.parties)
+        self._connected_clients = list(range(len(settings.parties)))
+        self._unannounced_report: Report | None = None
         self._has_resumed = False
         self._report: Report | None = None  # of the last round
-        self._stops: dict[tuple[int, int], int] = {}  # where runs have ended early, by their numbers and goals
+        self._early_stops: dict[tuple[int, int], int] = {}  # where runs have ended early, by their numbers and goals
 
     def gateway(self) -> Gateway:
-        return Gateway(self._settings, self._schema, self._guard, self._counted, self._present)
+        return Gateway(self._settings, self._schema, self._guard, self._last_aggregated_rounds, self._connected_clients)
 
     def pending(self) -> dict[str, Any] | None:
-        """Returns the state in the file, or None once the server has resumed from it. Raises InvalidArgument."""
+        """Returns the state dict that the server has yet to resume from, or None if it has resumed or there is no file.
+
+        Raises InvalidArgument if the state file cannot be read.
+        """
         if self._has_resumed or not (self._path and self._path.exists()):
             return None
         return read_state(self._path, self._keys, None, "Server")
 
     def resume(self, load: Callable[[dict[str, Any]], object], run: int, goal: int) -> int:
-        """Calls `load` with the saved state, if there is one and it is not loaded yet. Raises InvalidArgument.
+        """Calls `load` with the saved state dict, if there is one and it is not loaded yet.
 
-        run: the number of this call of run() in the program. goal: the round at which that run is to end. Returns
-        `goal`, or the earlier round at which the run was stopped before a restart.
+        Returns `goal`, or the earlier round at which Federation.stop() ended this run before a restart. Raises
+        InvalidArgument if the state file is damaged or not this server's.
+        run: which of the program's calls of Federation.run() this is.
+        goal: the round at which that call is to end.
         """
-        if not (self._marker and (state := self.pending())):
-            return self._stops.get((run, goal), goal)
+        if not (self._reported_marker_path and (state := self.pending())):
+            return self._early_stops.get((run, goal), goal)
         self._report = report = self._load_server_entry(state.get("server"))
-        goal = self._stops.get((run, goal), goal)
+        goal = self._early_stops.get((run, goal), goal)
         load(state)
         self._has_resumed = True
-        if was_announced(self._marker, report.round):
-            self._unannounced = None
+        if was_announced(self._reported_marker_path, report.round):
+            self._unannounced_report = None
         self._guard.record("resume", **self._audit_fields(report))
         rest = (
             "resumes from there"
@@ -101,16 +109,19 @@ class Journal:
         return goal
 
     def note_stop(self, state: dict[str, Any], run: int, goal: int) -> None:
-        """Records that the run ends early with this state, so that a restart does not continue it. Raises Error."""
-        self._stops[run, goal] = state["round"]
+        """Records that a run ends early, at the round in `state`, so that a restarted server does not continue it.
+
+        `run` and `goal` identify the run, as in resume(). Raises Error if the state file cannot be written.
+        """
+        self._early_stops[run, goal] = state["round"]
         if self._report:
             self._write(state, self._report)
 
     def commit(self, state: dict[str, Any], report: Report, gateway: Gateway) -> None:
         """Writes a finished round to the state file and the logs. Raises Error if the state cannot be written."""
         for client in report.reported:
-            self._counted[client] = report.round
-        self._present, self._unannounced, self._has_resumed = gateway.present(), report, True
+            self._last_aggregated_rounds[client] = report.round
+        self._connected_clients, self._unannounced_report, self._has_resumed = gateway.present(), report, True
         self._report = report
         self._write(state, report)
         self._guard.record("round", **self._audit_fields(report))
@@ -128,16 +139,16 @@ class Journal:
 
     def announce(self, on_round: Callable[[Report], object] | None) -> list[Report]:
         """Calls `on_round` with the last round's report and returns [report], or [] if it was called already."""
-        if not (report := self._unannounced):
+        if not (report := self._unannounced_report):
             return []
-        self._unannounced = None
+        self._unannounced_report = None
         if on_round is not None:
             on_round(report)
-        if self._marker:
+        if self._reported_marker_path:
             try:
-                self._marker.write_bytes(b"%d" % report.round)
+                self._reported_marker_path.write_bytes(b"%d" % report.round)
             except OSError as error:
-                raise Error(f"Server: cannot write {self._marker}: {error.strerror}") from error
+                raise Error(f"Server: cannot write {self._reported_marker_path}: {error.strerror}") from error
         return [report]
 
     def _audit_fields(self, report: Report) -> dict[str, Any]:
@@ -145,15 +156,22 @@ class Journal:
 
     def _write(self, state: dict[str, Any], report: Report) -> None:
         if self._path:
-            entry = {"version": VERSION, "parties": list(self._settings.parties), "counted": self._counted}
+            entry = {
+                "version": VERSION,
+                "parties": list(self._settings.parties),
+                "counted": self._last_aggregated_rounds,
+            }
             fields = asdict(report)
             entry["training"] = {"version": TRAINING_VERSION, "metrics": fields.pop("train_metrics")}
-            entry |= {"present": self._present, "report": fields}
-            entry["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._stops.items()]}
+            entry |= {"present": self._connected_clients, "report": fields}
+            entry["stops"] = {"version": STOPS_VERSION, "runs": [[*key, end] for key, end in self._early_stops.items()]}
             write_state(self._path, state | {"server": entry}, self._keys, None, "Server")
 
     def _load_server_entry(self, entry: Any) -> Report:
-        """Loads a state's entry "server", and returns its report. Parties may have been appended to the list since."""
+        """Restores the journal from the "server" entry of a state dict, and returns the last round's report.
+
+        The server may have more parties than the entry lists, if they were appended at the end.
+        """
         if not isinstance(entry, dict):
             raise InvalidArgument(
                 f"Server: {self._path} is not a deployed server's state, wanted one or a new file; to resume from it, "
@@ -170,7 +188,7 @@ class Journal:
             check_version("Server", self._path, training["version"], TRAINING_VERSION)
             report.train_metrics = {name: float(value) for name, value in training["metrics"].items()}
             check_version("Server", self._path, stops["version"], STOPS_VERSION)
-            self._stops = {(int(run), int(goal)): int(end) for run, goal, end in stops["runs"]}
+            self._early_stops = {(int(run), int(goal)): int(end) for run, goal, end in stops["runs"]}
         except InvalidArgument:
             raise
         except AttributeError, LookupError, TypeError, ValueError:
@@ -180,6 +198,6 @@ class Journal:
                 f"Server: {self._path} has the parties {','.join(map(str, parties))}, wanted a list that starts with "
                 "these; append new parties at the end"
             )
-        self._counted[: len(parties)], self._present[: len(parties)] = counted, present
-        self._unannounced = report
+        self._last_aggregated_rounds[: len(parties)], self._connected_clients[: len(parties)] = counted, present
+        self._unannounced_report = report
         return report

@@ -1,6 +1,6 @@
 """A deployed server's write-ahead copy of its privacy ledger, STATE.ledger.
 
-The state holds the model and is written after a round. This file is small, and is written before the round.
+The state file holds the model and is written after a round. This file is small, and is written before the round.
 """
 
 import json
@@ -21,7 +21,10 @@ def ledger_path(state: Path) -> Path:
 
 
 def read_ledger(state: Path, operation: str) -> Counts:
-    """Returns the counts in a state's ledger file, or none if there is no such file. Raises InvalidArgument."""
+    """Returns the privacy ledger's counts from the file `state` + ".ledger", or empty counts if it does not exist.
+
+    Raises InvalidArgument if the file is damaged.
+    """
     if not (path := ledger_path(state)).exists():
         return Counter()
     ledger, is_intact = read_checked_json(operation, path)
@@ -32,7 +35,7 @@ def read_ledger(state: Path, operation: str) -> Counts:
 
 
 def write_ledger(state: Path, ledger: dict[str, Any]) -> None:
-    """Replaces a state's ledger file, and returns once it is synced to disk. Raises Error."""
+    """Replaces the file `state` + ".ledger", and returns once it is synced to disk. Raises Error if that fails."""
     path = ledger_path(state)
     try:
         with replacing(path) as draft:

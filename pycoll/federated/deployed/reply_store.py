@@ -1,4 +1,4 @@
-"""Buffers replies until their turn: all parties send at once, but the server adds in the order of their numbers."""
+"""Buffers the parties' replies: all parties send at once, but the server sums their updates in client order."""
 
 import tempfile
 import threading
@@ -78,7 +78,7 @@ class SpooledReply:
 
 
 def pieces(channel: Channel, nbytes: int) -> Iterator[memoryview]:
-    """Receives an announced array, and yields it in pieces, each of which is overwritten by the next."""
+    """Receives an array of `nbytes` bytes from the channel, and yields it in chunks that share one reused buffer."""
     scratch = np.empty(min(nbytes, PIECE), np.uint8)
     for begin in range(0, nbytes, PIECE):
         yield channel.fill(scratch[: nbytes - begin]).data

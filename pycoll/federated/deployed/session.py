@@ -22,7 +22,7 @@ _PERMISSION_CHECK_INTERVAL = 1.0  # most seconds between two checks that an idle
 class Session:
     """The server's end of one party's connection.
 
-    gateway: the Gateway, whose lock guards `request`, the one that the party has yet to answer.
+    `request` is the request that the party has yet to answer. The lock of `gateway` guards it.
     """
 
     def __init__(self, gateway: Any, channel: Channel, client: int) -> None:

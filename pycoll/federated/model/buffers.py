@@ -15,11 +15,16 @@ _SINGULAR_VECTORS = ("weight_u", "weight_v", "_u", "_v")  # of both forms of spe
 class Buffers:
     """Gives each buffer a role, and keeps the clients that share one model from seeing each other's buffers.
 
-    A buffer with the role "average" is part of the update. "local" stays with its client. "constant" must be equal
-    everywhere, and stay so. "reset" is the batch counter of averaged statistics, which starts from the same value in
-    each round. "cache" is not persistent, and may be rebuilt in another shape or type.
+    The roles are:
 
-    role_patterns: roles by name pattern. statistics: the default role of running statistics. Raises InvalidArgument.
+    - "average": the buffer is part of the update.
+    - "local": it stays with its client.
+    - "constant": it must be equal everywhere, and stay so.
+    - "reset": it is the batch counter of averaged statistics, which starts from the same value in each round.
+    - "cache": it is not persistent, and may be rebuilt in another shape or type.
+
+    role_patterns: roles by name pattern. Raises InvalidArgument if a pattern applies to no buffer.
+    statistics: the default role of running statistics.
     """
 
     def __init__(self, model: torch.nn.Module, role_patterns: Mapping[str, str], statistics: str) -> None:

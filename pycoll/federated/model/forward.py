@@ -12,19 +12,20 @@ from .samples import Batch, Samples
 
 
 class Calls:
-    """Calls the model and the loss for the batches of one client.
+    """Calls the model and the loss for the batches of one client, and finds by trial the form of arguments they take.
 
     With data of the form (inputs, targets) and a loss function, the model and the loss are first called with the batch
-    unchanged, as `augment` or the data gives it. Only if that raises is a tuple or dict unpacked into arguments, or are
-    the inputs used in place of missing targets. The order matters: code that expects a tensor fails on a tuple, whereas
-    code that expects a tuple may silently index a tensor. Likewise, a function that fails on the columns of dict(x=,
-    y=) gets the dict.
+    unchanged, as `augment` or the data gives it. If that raises, the call is repeated with a tuple or dict unpacked
+    into arguments, or with the inputs in place of missing targets. The order matters: code that expects a tensor fails
+    on a tuple, whereas code that expects a tuple may silently index a tensor. Likewise, for data given as dict(x=, y=),
+    a function that fails on the separate x and y is called again with the whole dict.
     """
 
     def __init__(self, model: torch.nn.Module, samples: Samples, *, has_loss: bool) -> None:
         self._model, self._has_loss = model, has_loss
-        self._is_direct, self._is_keyed = samples.is_pair and has_loss, samples.is_keyed
-        self._unpacks: set[tuple[int, object]] = set()  # each function and form of input whose direct call has failed
+        self._tries_unchanged_batch, self._is_keyed = samples.is_pair and has_loss, samples.is_keyed
+        # each function and form of input whose direct call has failed
+        self._needs_fallback: set[tuple[int, object]] = set()
 
     def augment(self, function: Callable[[Any, Any], Batch], inputs: Any, targets: Any) -> Batch:
         def whole(batch: Any) -> Batch:
@@ -37,7 +38,7 @@ class Calls:
         if not self._has_loss:
             return _forward(self._model, inputs, targets)
         call = partial(_forward, self._model, inputs)
-        if self._is_direct and (isinstance(inputs, Mapping) or type(inputs) in (tuple, list)):
+        if self._tries_unchanged_batch and (isinstance(inputs, Mapping) or type(inputs) in (tuple, list)):
             call = partial(self._with_fallback, (id(self._model), type(inputs)), partial(self._model, inputs), call)
         return self._with_dict_fallback(self._model, call, partial(_forward, self._model), (inputs, targets))
 
@@ -46,7 +47,7 @@ class Calls:
         applied = partial(_score, function, outputs)
         if targets is not None:
             return self._with_dict_fallback(function, partial(applied, targets), applied, (inputs, targets))
-        if not self._is_direct:
+        if not self._tries_unchanged_batch:
             return applied(inputs)
         return self._with_fallback((id(function), type(None)), lambda: applied(None), lambda: applied(inputs))
 
@@ -58,7 +59,7 @@ class Calls:
         return self._with_fallback((id(function), "keys"), direct, lambda: whole({"x": batch[0], "y": batch[1]}))
 
     def _with_fallback(self, key: tuple[int, object], direct: Callable[[], Any], fallback: Callable[[], Any]) -> Any:
-        if key in self._unpacks:
+        if key in self._needs_fallback:
             return fallback()
         state = torch.get_rng_state()
         try:
@@ -66,14 +67,15 @@ class Calls:
         except Exception:
             torch.set_rng_state(state)  # The failed call must not change what dropout draws.
             result = fallback()
-        self._unpacks.add(key)
+        self._needs_fallback.add(key)
         return result
 
 
 def _forward(model: torch.nn.Module, inputs: Any, labels: Any = None) -> Any:
-    """Calls the model, with a dict as keywords and a tuple as positional arguments, unless it takes them whole.
+    """Calls the model, unpacking a dict or tuple `inputs` into arguments unless forward() takes it as one argument.
 
-    labels: for a model that computes its own loss. Entries of a dict that the model does not take are left out.
+    Entries of a dict that the model does not take are left out.
+    labels: the targets, for a model that computes its own loss.
     """
     is_dict, is_tuple = isinstance(inputs, Mapping), type(inputs) in (tuple, list)
     if not (is_dict or is_tuple) and labels is None:
@@ -102,7 +104,7 @@ def takes_argument(model: torch.nn.Module, name: str) -> bool:
 
 
 def _signature(model: Any) -> tuple[list[str], list[str], set[Any]]:
-    """Returns the names of the arguments of forward(), those without a default, and the kinds of all."""
+    """Returns forward()'s parameter names, the names without a default, and the set of inspect's parameter kinds."""
     if isinstance(model, torch.jit.ScriptModule):
         declared = model.forward.schema.arguments[1:]
         return [each.name for each in declared], [each.name for each in declared if not each.has_default_value()], set()

@@ -7,7 +7,7 @@ from .layout import Layout, real
 
 
 class FrozenWeights:
-    """A model's frozen weights: the federation's own copy, or without `is_copied` the model's current values.
+    """A model's frozen weights. With `is_copied`, it holds a copy of them; otherwise it reads them from the model.
 
     A flat array is called long if it has both the frozen and the trained weights, in the model's order, and short if it
     has only the trained weights.
@@ -15,22 +15,22 @@ class FrozenWeights:
 
     def __init__(self, layout: Layout, *, is_copied: bool) -> None:
         self._layout = layout
-        self._spans, self._in_long = layout.spans(layout.frozen), layout.spans(layout.with_frozen)
-        self._copy = self._in_model() if is_copied else None
+        self._spans, self._spans_in_long_array = layout.spans(layout.frozen), layout.spans(layout.with_frozen)
+        self._copy = self._read_from_model() if is_copied else None
 
     def read(self) -> np.ndarray:
         """Returns the frozen weights as one flat array, which the caller must not change."""
-        return self._in_model() if self._copy is None else self._copy
+        return self._read_from_model() if self._copy is None else self._copy
 
     def write(self, values: np.ndarray) -> None:
-        """Replaces the frozen weights, also in the model, with an array like that of read(), which it keeps."""
-        self._to_model(values, self._layout.frozen)
+        """Replaces the frozen weights, also in the model. `values` has the form of read(), and is not copied."""
+        self._write_to_model(values, self._layout.frozen)
         self._layout.forget_digests()
         if self._copy is not None:
             self._copy = values
 
     def changed(self) -> list[str]:
-        """Returns the names of the tensors whose bits in the model differ from the copy."""
+        """Returns the names of the model's frozen tensors that differ bitwise from the saved copy, if there is one."""
         if self._copy is None:
             return []
         copy, bits = torch.from_numpy(self._copy), torch.int32 if self._copy.itemsize == 4 else torch.int64
@@ -41,17 +41,17 @@ class FrozenWeights:
         ]
 
     def restore(self, names: list[str]) -> None:
-        """Gives these tensors of the model the values of the copy."""
+        """Resets the named frozen tensors of the model to the saved copy."""
         if names:
-            self._to_model(self.read(), names)
+            self._write_to_model(self.read(), names)
 
     def copy_again(self) -> None:
-        self._copy = self._in_model()
+        self._copy = self._read_from_model()
         self._layout.forget_digests()
 
     def differ_from(self, long: np.ndarray) -> bool:
         own = self.read()
-        pairs = ((own[span], long[self._in_long[name]]) for name, span in self._spans.items())
+        pairs = ((own[span], long[self._spans_in_long_array[name]]) for name, span in self._spans.items())
         return not all(np.array_equal(*pair, equal_nan=True) for pair in pairs)
 
     def added_to(self, array: np.ndarray) -> np.ndarray:
@@ -61,15 +61,15 @@ class FrozenWeights:
         long = self._layout.widened(array)
         for name, tensor in self._layout.tensors(self._layout.frozen).items():
             if self._copy is None:
-                torch.from_numpy(long[self._in_long[name]]).view(tensor.shape).copy_(real(tensor))
+                torch.from_numpy(long[self._spans_in_long_array[name]]).view(tensor.shape).copy_(real(tensor))
             else:
-                long[self._in_long[name]] = self._copy[self._spans[name]]
+                long[self._spans_in_long_array[name]] = self._copy[self._spans[name]]
         return long
 
-    def _in_model(self) -> np.ndarray:
+    def _read_from_model(self) -> np.ndarray:
         tensors = self._layout.tensors(self._layout.frozen)
         return self._layout.flat({name: real(tensor) for name, tensor in tensors.items()}, self._layout.frozen)
 
-    def _to_model(self, values: np.ndarray, names: list[str]) -> None:
+    def _write_to_model(self, values: np.ndarray, names: list[str]) -> None:
         for name, tensor in self._layout.tensors(names).items():
             real(tensor).copy_(torch.from_numpy(values[self._spans[name]]).view(tensor.shape))

@@ -10,15 +10,16 @@ from ...base.device_arrays import lacks_storage
 from ...errors import InvalidArgument
 from .buffers import Buffers, bytes_of
 
-_TRAINABLE = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
+_TRAINABLE_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128)
 _MAX_FACTS = 16  # for each list of tensors, because a handshake has at most 16 KiB
 
 
 class Layout:
     """Maps a model to a flat array: the trainable parameters and then the averaged buffers, each in row-major order.
 
-    The user's program sees a longer array of the tensors named in `with_frozen`. Like parameters_to_vector, it also has
-    the frozen parameters of the trained dtype. After include_frozen(), these are exchanged too. Raises InvalidArgument.
+    The user's program sees a longer array, of the tensors named in `with_frozen`. Like parameters_to_vector, that array
+    also has the frozen parameters of the trained dtype. After include_frozen(), these are exchanged too.
+    Raises InvalidArgument if the model has no parameters, or unusable ones, such as lazy, meta or sharded parameters.
     """
 
     def __init__(self, model: torch.nn.Module, buffers: Buffers) -> None:
@@ -115,7 +116,10 @@ class Layout:
         return self._length(self._averaged)
 
     def sample(self, array: np.ndarray | None = None) -> dict[str, bytes]:
-        """Returns the first elements of each trained parameter, or the values that writing `array` would give them."""
+        """Returns the first few elements of each trained parameter, to detect changes cheaply.
+
+        With `array`, it returns the values that those elements would have after write(array).
+        """
         spans, found = self.spans(self.names), {}
         for name, tensor in self.tensors(self._trained).items():
             first = real(tensor)
@@ -131,7 +135,11 @@ class Layout:
         return {name: update[spans[name]].copy() for name in self._averaged}
 
     def correct(self, stepped: np.ndarray, before: np.ndarray, buffer_updates: dict[str, np.ndarray]) -> None:
-        """Corrects the server optimizer's result in place: buffers get the plain update, and frozen weights none."""
+        """Corrects `stepped`, the server optimizer's result, in place.
+
+        Averaged buffers become `before` plus their update, bypassing the optimizer. Frozen weights are reset to
+        `before`.
+        """
         spans = self.spans(self.names)
         for name in self._averaged:
             span = spans[name]
@@ -142,7 +150,7 @@ class Layout:
             stepped[spans[name]] = before[spans[name]]
 
     def can_hold(self, array: np.ndarray) -> bool:
-        """Returns whether the values stay finite in tensors of a narrower type than the array, above all float16."""
+        """Returns whether the array's values would stay finite in model tensors of narrower dtypes, such as float16."""
         spans = self.spans(self.names)
         return all(
             np.abs(array[spans[name]]).max(initial=0) <= torch.finfo(tensor.dtype).max
@@ -186,12 +194,12 @@ class Layout:
         return names
 
     def checksums(self, omitted: list[str]) -> dict[str, int]:
-        """Returns checksums of all parameters but `omitted`, to detect a change in one device pass, without a copy."""
+        """Returns a checksum of each parameter not in `omitted`, to detect changes on the device without a copy."""
         names = set(omitted)
         return {name: _checksum(each) for name, each in self.model.named_parameters() if name not in names}
 
     def exchanged(self, array: np.ndarray) -> np.ndarray:
-        """Returns the exchanged part of an array that includes frozen weights, and any other value as it is."""
+        """Removes from a flat array the frozen weights that rounds do not exchange. Returns other values unchanged."""
         if self.has_frozen or not self.frozen or not _is_flat(array, max(self.lengths)):
             return array
         return self.converted(array, self.sizes(self.with_frozen))
@@ -215,9 +223,11 @@ class Layout:
     def converted(
         self, array: np.ndarray, sizes: dict[str, int], fill: np.ndarray | None = None, names: list[str] | None = None
     ) -> np.ndarray:
-        """Rearranges a flat array of the tensors in `sizes` into one of `names`, by default the exchanged tensors.
+        """Rearranges a flat array of the tensors in `sizes` into a flat array of the tensors in `names`.
 
-        Other tensors get zeros, or the values of `fill`, whose type the result then has.
+        sizes: the number of elements of each tensor in `array`, by name and in order.
+        fill: supplies the result's dtype, and the values of tensors that `array` lacks; by default they are zero.
+        names: by default the tensors that rounds exchange.
         """
         pieces = dict(zip(sizes, np.split(array, np.cumsum(list(sizes.values()))[:-1]), strict=True))
         result = np.zeros(self._length(names or self.names), array.dtype) if fill is None else fill.copy()
@@ -227,7 +237,7 @@ class Layout:
         return result
 
     def digest_without(self, sizes: dict[str, int]) -> str:
-        """Returns a digest of the parameters that are not among these tensors."""
+        """Returns a digest of the model's parameters that are not named in `sizes`."""
         others = [name for name, _ in self.model.named_parameters() if _unwrapped(name) not in sizes]
         return _digest(repr(self._contents(others)).encode())
 
@@ -238,7 +248,7 @@ class Layout:
         return self._facts_of(self.names)
 
     def outline(self) -> str:
-        """Returns a digest of the model that does not depend on the frozen weights in its flat array.
+        """Returns a digest of the model that ignores which weights in its flat array are frozen, and their values.
 
         It hashes what facts() would return if those weights were exchanged.
         """
@@ -249,14 +259,14 @@ class Layout:
 
     def _facts_of(self, names: list[str]) -> dict[str, str]:
         frozen = [*dict(self.model.named_parameters()).keys() - names, *self.buffers.named("constant")]
-        shapes = [_shape(name, tensor) for name, tensor in self.tensors(names).items()]
+        shapes = [_name_and_shape(name, tensor) for name, tensor in self.tensors(names).items()]
         return _as_facts("exchanged tensor", shapes) | _as_facts("frozen tensor", self._contents(frozen))
 
     def _contents(self, names: list[str]) -> list[str]:
         """Returns a sorted description of each tensor, with its shape, dtype and digest. Digests are cached."""
         for name, tensor in self.tensors([name for name in names if name not in self._digests]).items():
             digest = _digest(bytes_of(tensor).cpu().numpy().data)
-            self._digests[name] = f"{_shape(name, tensor)} of {tensor.dtype} with digest {digest}"
+            self._digests[name] = f"{_name_and_shape(name, tensor)} of {tensor.dtype} with digest {digest}"
         return sorted(self._digests[name] for name in names)
 
 
@@ -286,7 +296,7 @@ def _check_parameters(parameters: dict[str, torch.nn.Parameter], trained: list[s
         elif parameter.is_meta or hasattr(parameter, "device_mesh"):
             got = "on the meta device" if parameter.is_meta else "a DTensor (fully_shard?)"
             why = f"{got}, wanted a plain tensor with values"
-        elif name in trained and parameter.dtype not in _TRAINABLE:
+        elif name in trained and parameter.dtype not in _TRAINABLE_DTYPES:
             why = f"of {parameter.dtype}, wanted it frozen or of a floating-point type with at least 16 bits"
         elif name in trained or (type(parameter) is torch.nn.Parameter and parameter.layout is torch.strided):
             why = lacks_storage(parameter)
@@ -299,7 +309,7 @@ def _unwrapped(name: str) -> str:
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "").removeprefix("module.")
 
 
-def _shape(name: str, tensor: torch.Tensor) -> str:
+def _name_and_shape(name: str, tensor: torch.Tensor) -> str:
     return f"{_unwrapped(name)!r} {list(tensor.shape)}"
 
 
@@ -308,7 +318,10 @@ def _digest(data: bytes | memoryview) -> str:
 
 
 def _as_facts(kind: str, texts: list[str]) -> dict[str, str]:
-    """Returns one fact for each tensor, or for each group of a long list, so that a mismatch can be located."""
+    """Turns descriptions of tensors into labelled strings that processes compare, so that a mismatch can be located.
+
+    There is one string for the count, and one for each tensor, or for each group of tensors in a long list.
+    """
     facts, step = {f"{kind} count": str(len(texts))}, len(texts) // _MAX_FACTS + 1
     for begin in range(0, len(texts), step):
         first, *rest = texts[begin : begin + step]

@@ -17,14 +17,15 @@ Batch = tuple[Any, Any]  # inputs and targets; the latter may be None
 class Samples:
     """One client's data, read as batches.
 
-    Tensors and map-style data sets are cut into batches here. Anything else `is_batched`, and is only iterated.
-    is_keyed: the data is dict(x=, y=), which becomes a pair.
+    Tensors and map-style data sets are cut into batches here. Any other data counts as batched already (`is_batched`),
+    and is only iterated.
+    is_keyed: whether the data is dict(x=, y=), which is converted to (inputs, targets).
     """
 
     def __init__(self, data: Any, batch: int, *, is_keyed: bool = False) -> None:
         self.is_keyed = is_keyed
         if is_keyed:
-            data = _column("x", data["x"]), _column("y", data["y"])
+            data = _as_tensor_if_numeric("x", data["x"]), _as_tensor_if_numeric("y", data["y"])
         if isinstance(data, IterableDataset):
             data = DataLoader(data, batch)
         if isinstance(data, Iterator) or not (isinstance(data, Iterable) or hasattr(data, "__getitem__")):
@@ -36,12 +37,12 @@ class Samples:
         has_records = _is_list_of_records(data)
         self.is_batched = not (data and _is_sample(data[0])) if has_records else not hasattr(data, "__getitem__")
         is_whole = not has_records and isinstance(data, (tuple, list, Mapping, torch.Tensor))
-        self._whole = _split(data) if is_whole else None
+        self._as_one_batch = _split_inputs_and_targets(data) if is_whole else None
 
     def __len__(self) -> int:
         data = self._data
         if not self.is_batched:
-            return rows_of(self._whole) if self._whole else len(data)
+            return rows_of(self._as_one_batch) if self._as_one_batch else len(data)
         if isinstance(data, DataLoader) and data.batch_size:
             source: Any = data.dataset if isinstance(data.dataset, IterableDataset) else data.sampler
             if hasattr(source, "__len__"):
@@ -51,15 +52,15 @@ class Samples:
     @property
     def is_plain(self) -> bool:
         """Whether the inputs are one tensor or array."""
-        return self._whole is not None and not isinstance(self._whole[0], (tuple, list, Mapping))
+        return self._as_one_batch is not None and not isinstance(self._as_one_batch[0], (tuple, list, Mapping))
 
     @property
     def is_pair(self) -> bool:
-        """Whether the data is (inputs, targets) with plain inputs, which reach the model as they are."""
+        """Whether the data is (inputs, targets), and the inputs are one tensor or array."""
         return self.is_plain and isinstance(self._data, (tuple, list)) and len(self._data) == 2
 
     def on_device(self, batch: Batch, device: torch.device) -> Batch:
-        """Moves a batch to the device. If no tensor of a pair has to move, its containers keep their types."""
+        """Moves a batch to the device. For (inputs, targets) data that is there already, it returns the same object."""
         columns: list[Any] = []
         _map(columns.append, batch)
         if self.is_pair and all(each.device == device for each in columns if torch.is_tensor(each)):
@@ -67,12 +68,12 @@ class Samples:
         return _map(lambda each: each.to(device) if torch.is_tensor(each) else each, batch)
 
     def take(self, rows: torch.Tensor | slice) -> Batch:
-        if self._whole:
-            return _take(self._whole, rows)
+        if self._as_one_batch:
+            return _take(self._as_one_batch, rows)
         numbers = range(len(self))[rows] if isinstance(rows, slice) else rows.tolist()
         samples = [_with_tensors(self._data[row]) for row in numbers]
         try:
-            return _split(default_collate(samples))
+            return _split_inputs_and_targets(default_collate(samples))
         except (RuntimeError, TypeError) as error:
             raise InvalidArgument(
                 f"TorchClients: samples do not make a batch ({error}), wanted tensors of equal shapes or a DataLoader "
@@ -82,7 +83,7 @@ class Samples:
     def in_order(self, batch: int) -> Iterator[Batch]:
         """Returns the batches without shuffling. Data that is batched already keeps its own batch size."""
         if self.is_batched:
-            return map(_split, self._data)
+            return map(_split_inputs_and_targets, self._data)
         return (self.take(slice(begin, begin + batch)) for begin in range(0, len(self), batch))
 
     def singly(self, random: np.random.Generator, most: int) -> list[Batch]:
@@ -93,9 +94,9 @@ class Samples:
         return list(islice(rows, most))
 
     def labels(self, purpose: str) -> np.ndarray:
-        """Returns the class of each sample. Raises InvalidArgument."""
+        """Returns the class of each sample. Raises InvalidArgument, naming `purpose`, if targets are not classes."""
         pieces = [np.zeros(0, np.int64)]
-        for _, targets in [self._whole] if self._whole else self.in_order(64):
+        for _, targets in [self._as_one_batch] if self._as_one_batch else self.in_order(64):
             if not are_classes(targets) or (targets < 0).any():
                 got = f"{getattr(targets, 'dtype', type(targets).__name__)}{list(getattr(targets, 'shape', ()))}"
                 raise InvalidArgument(
@@ -119,8 +120,8 @@ def rows_of(batch: Batch) -> int:
 
 
 def _is_sample(record: Any) -> bool:
-    """Returns whether a record evidently lacks a batch dimension."""
-    inputs, targets = _split(record)
+    """Returns whether an item of a data list is one sample, not a batch: it has a scalar target or 1-D input_ids."""
+    inputs, targets = _split_inputs_and_targets(record)
     tokens = inputs.get("input_ids") if isinstance(inputs, Mapping) else None
     return isinstance(targets, Number) or getattr(targets, "ndim", 1) == 0 or getattr(tokens, "ndim", 2) == 1
 
@@ -136,7 +137,7 @@ def _is_list_of_records(data: Any) -> bool:
     return are_dicts or all(isinstance(each, (tuple, list)) for each in data)
 
 
-def _split(batch: Any) -> Batch:
+def _split_inputs_and_targets(batch: Any) -> Batch:
     """Splits a batch into inputs and targets.
 
     A dict keeps its labels among the inputs, because some models need them in their forward pass.
@@ -147,10 +148,10 @@ def _split(batch: Any) -> Batch:
     if not isinstance(batch, (tuple, list)):
         return batch, None
     if len(batch) == 1:
-        return _split(batch[0])
+        return _split_inputs_and_targets(batch[0])
     *inputs, targets = batch
     if isinstance(targets, list) or isinstance(inputs[0], Mapping):
-        targets = _column("targets", targets)
+        targets = _as_tensor_if_numeric("targets", targets)
     return inputs[0] if len(inputs) == 1 else tuple(inputs), targets
 
 
@@ -158,10 +159,14 @@ def _with_tensors(batch: Any) -> Any:
     """Converts the lists in a batch's dict to tensors, since a tokenizer returns lists by default."""
     if isinstance(batch, (tuple, list)) and batch and isinstance(batch[0], Mapping):
         return (_with_tensors(batch[0]), *batch[1:])
-    return {name: _column(name, each) for name, each in batch.items()} if isinstance(batch, Mapping) else batch
+    return (
+        {name: _as_tensor_if_numeric(name, each) for name, each in batch.items()}
+        if isinstance(batch, Mapping)
+        else batch
+    )
 
 
-def _column(name: str, values: Any) -> Any:
+def _as_tensor_if_numeric(name: str, values: Any) -> Any:
     first = values
     while isinstance(first, (list, np.ndarray)) and _has_rows(first) and len(first):
         first = first[0]

@@ -18,17 +18,21 @@ class Weights:
     def __init__(self, layout: Layout) -> None:
         pairs = layout.trainable()
         self._parameters = {name: parameter for name, (parameter, _) in pairs.items()}
-        self._rounded = [(real(parameter), master) for parameter, master in pairs.values() if master is not None]
+        self._parameter_master_pairs = [
+            (real(parameter), master) for parameter, master in pairs.values() if master is not None
+        ]
         self.masters = {name: real(each) if master is None else master for name, (each, master) in pairs.items()}
-        self._scale = _LOSS_SCALE if any(each.dtype == torch.float16 for each in self._parameters.values()) else 1.0
+        self._loss_scale = (
+            _LOSS_SCALE if any(each.dtype == torch.float16 for each in self._parameters.values()) else 1.0
+        )
 
     def gradients(self, loss: torch.Tensor) -> Gradients:
-        """Returns the gradients of the parameters that the loss depends on, in their masters' type."""
-        while self._scale > 1:
-            scaled = self._backward(loss.float() * self._scale)
+        """Returns the gradients of the parameters that the loss depends on, in the dtype of their master copies."""
+        while self._loss_scale > 1:
+            scaled = self._backward(loss.float() * self._loss_scale)
             if all(each.to_dense().isfinite().all() for each in scaled.values()):
-                return {name: each / self._scale for name, each in scaled.items()}
-            self._scale /= 2
+                return {name: each / self._loss_scale for name, each in scaled.items()}
+            self._loss_scale /= 2
         return self._backward(loss)
 
     def _backward(self, loss: torch.Tensor) -> Gradients:
@@ -40,7 +44,7 @@ class Weights:
         try:
             for each, _ in kept:
                 each.grad = None
-            loss.backward(retain_graph=self._scale > 1)
+            loss.backward(retain_graph=self._loss_scale > 1)
             found = {name: each.grad for name, each in self._parameters.items() if each.grad is not None}
         finally:
             for each, gradient in kept:
@@ -57,7 +61,7 @@ class Weights:
         optimizer.step()
         for name in gradients:
             self.masters[name].grad = None
-        for parameter, master in self._rounded:
+        for parameter, master in self._parameter_master_pairs:
             parameter.copy_(master)
 
 

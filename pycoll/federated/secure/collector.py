@@ -35,16 +35,18 @@ class Collector:
             self._sum += vector
 
     def total(self, members: list[int], shares: Mapping[int, Mapping[int, bytes]]) -> np.ndarray:
-        """Returns the sum of the vectors that were added, without any mask.
+        """Returns the sum of the added vectors, with all masks removed.
 
-        members: the clients whose shares were distributed, and for which the others therefore added pairwise masks.
-        shares: the shares that each survivor has revealed, by that survivor. Raises TooFewShares.
+        Raises TooFewShares if too few clients have survived or revealed their shares, or the shares do not fit
+        together.
+        members: the clients whose shares were distributed, and for which all clients therefore added pairwise masks.
+        shares: shares[holder][owner] is the share of `owner`'s secret that the survivor `holder` has revealed.
         """
         self.require(len(self.survivors))
         assert self._sum is not None
-        masks = [(self._secret(client, shares), -1) for client in self.survivors]
+        masks = [(self._reconstruct_secret(client, shares), -1) for client in self.survivors]
         for dropout in sorted(set(members) - set(self.survivors)):
-            key = X25519PrivateKey.from_private_bytes(self._secret(dropout, shares))
+            key = X25519PrivateKey.from_private_bytes(self._reconstruct_secret(dropout, shares))
             for client in self.survivors:
                 secret = mask.agree(key, self.directory[client][KEY_BYTES:])
                 seed = mask.key_for(secret, pair_purpose(self.round, client, dropout))
@@ -52,7 +54,7 @@ class Collector:
         mask.add_masks(self._sum, masks)
         return self._sum
 
-    def _secret(self, client: int, shares: Mapping[int, Mapping[int, bytes]]) -> bytes:
+    def _reconstruct_secret(self, client: int, shares: Mapping[int, Mapping[int, bytes]]) -> bytes:
         return shamir.join(
             {holder: given[client] for holder, given in shares.items() if client in given}, self.threshold
         )

@@ -17,10 +17,11 @@ _BLOCK = 1 << 14  # numbers encoded at a time, which fit in a core's cache
 
 @dataclass(frozen=True)
 class FixedPoint:
-    """A fixed-point format with the finest step, 2^-fraction, at which `terms` numbers up to `range` sum safely.
+    """The finest fixed-point format in which a sum of `terms` numbers cannot overflow. Its step is 2^-fraction.
 
-    bits: 32 or 64, of the integers. range: largest magnitude of a number, above 0, finite. Raises InvalidArgument where
-    that leaves fewer than 8 bits for the fraction: small numbers would all be rounded to zero.
+    Raises InvalidArgument if fewer than 8 bits remain for the fraction, since small numbers would all round to zero.
+    bits: the width of the integers, 32 or 64.
+    range: the largest magnitude of a number; finite and above 0.
     """
 
     bits: int
@@ -53,16 +54,17 @@ class FixedPoint:
     def widened(self) -> FixedPoint:
         """Returns a 64-bit format with up to 2^32 times the range.
 
-        From 32 bits the step stays the same, and so do all sums.
+        Widening a 32-bit format keeps its step, so sums have the same values in both.
         """
         return FixedPoint(
             64, math.ldexp(self.range, min(32, 64 - self.bits + self.fraction - LEAST_FRACTION)), self.terms
         )
 
     def encode(self, x: np.ndarray, weight: float = 1, out: np.ndarray | None = None) -> np.ndarray:
-        """Returns x * weight, computed in x's type, in fixed point: uint[count], two's complement, in `out` if given.
+        """Returns x * weight in fixed point, as unsigned integers in two's complement, in `out` if given.
 
-        It rounds to the nearest step. Raises InvalidArgument beyond `range`.
+        The product is computed in x's dtype, and rounded to the nearest step. Raises InvalidArgument if it exceeds
+        `range`.
         """
         factor = x.dtype.type(weight)
         with np.errstate(over="ignore"):

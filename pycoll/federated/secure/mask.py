@@ -1,4 +1,4 @@
-"""Masks: key agreement, and the stream of uniform integers that a seed stands for.
+"""Masks for secure aggregation: key agreement, expanding a seed into uniform integers, and encrypting shares.
 
 The primitives are those of the package `cryptography`: X25519, HKDF-SHA256, AES-256-CTR, ChaCha20-Poly1305.
 """
@@ -33,12 +33,14 @@ def key_for(secret: bytes, purpose: bytes) -> bytes:
 
 
 def add_masks(vector: np.ndarray, masks: Iterable[tuple[bytes, int]]) -> None:
-    """Adds sign * the seed's mask to the vector for each (seed, sign), modulo 2^bits.
+    """Adds sign * the seed's mask to the vector for each (seed, sign), in place and modulo 2^bits.
+
+    A mask is the key stream of AES-256 in counter mode, counted from 0, as little-endian integers; it is the generator
+    of Bonawitz et al. A seed is used for one vector only. All masks are added to one cache-sized chunk of the vector
+    before the next chunk is touched.
 
     vector: uint32 or uint64, contiguous.
-    sign: 1 or -1. A mask is the key stream of AES-256 in counter mode, counted from 0, as little-endian integers; it is
-    the generator of Bonawitz et al. A seed is used for one vector only. All masks are added to a part of the vector
-    before the next part is touched.
+    masks: pairs of a seed and a sign, which is 1 or -1.
     """
     streams = [
         (Cipher(algorithms.AES(seed), modes.CTR(bytes(16))).encryptor(), np.add if sign > 0 else np.subtract)

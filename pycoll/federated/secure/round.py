@@ -17,11 +17,11 @@ Ask = Callable[[Kind, dict[int, np.ndarray], np.ndarray], Iterable[Reply]]
 Refuse = Callable[[int, str], object]
 
 _KEYS_BYTES, _SEALED_BYTES = 2 * mask.KEY_BYTES, 2 * shamir.SHARE_BYTES + 16  # The last 16 are the seal's tag.
-_WIDE = -1  # An empty part with this key among a client's sealed shares asks for the widened fixed point.
+_WIDE_FLAG_KEY = -1  # An empty part with this key among a client's sealed shares asks for the widened fixed point.
 
 
 class Unreadable(TransportError):
-    """A client cannot open the shares that `sender` has sealed for it."""
+    """Raised if a client cannot decrypt the shares that `sender` has encrypted for it."""
 
     def __init__(self, sender: int) -> None:
         super().__init__(f"secure aggregation: the shares of client {sender} do not open")
@@ -29,7 +29,7 @@ class Unreadable(TransportError):
 
 
 class Overflow(InvalidArgument):
-    """A client's vector does not fit the sum. status: what it replies, OUT_OF_RANGE or TOO_HEAVY."""
+    """Raised if a client's vector exceeds the secure sum's range. status: the reply code, OUT_OF_RANGE or TOO_HEAVY."""
 
     def __init__(self, status: int) -> None:
         super().__init__("secure aggregation: a weighted vector does not fit the range")
@@ -37,7 +37,7 @@ class Overflow(InvalidArgument):
 
 
 class TooNarrow(TooFewShares):
-    """Raised if a client needs a widened sum. Nothing is unmasked yet, so it is safe to start again."""
+    """Raised if a client's weighted vector needs FixedPoint.widened(). Nothing is unmasked yet, so a retry is safe."""
 
 
 class SecureClients:
@@ -46,7 +46,7 @@ class SecureClients:
     def __init__(self, settings: Secure, round: int) -> None:
         self._settings, self._round = settings, round
         self._participants: dict[int, secure.Participant] = {}
-        self._clients = 0  # how many advertised keys, over all ranks
+        self._client_count = 0  # how many advertised keys, over all ranks
 
     def keys(self, client: int) -> np.ndarray:
         participant = secure.Participant(client, self._round, self._settings.survivors)
@@ -55,25 +55,26 @@ class SecureClients:
 
     def shares(self, client: int, directory: np.ndarray) -> np.ndarray:
         keys = _unpacked(directory)
-        self._clients = len(keys)
+        self._client_count = len(keys)
         return pack(self._participants[client].share(keys))
 
     def masked(self, client: int, sealed: np.ndarray, update: np.ndarray, weight: int) -> np.ndarray:
-        """Returns the masked vector: update * weight in fixed point, the weight, and a zero.
+        """Returns a client's masked vector: update * weight in fixed point, then the weight, then a zero.
 
-        Raises Unreadable or Overflow.
+        The zero lets the server check that the masks have cancelled. Raises Unreadable if a share in `sealed` does not
+        decrypt, and Overflow if the update or the weight is too large.
         """
         participant, boxes = self._participants[client], _unpacked(sealed)
-        is_wide = boxes.pop(_WIDE, None) is not None
+        is_wide = boxes.pop(_WIDE_FLAG_KEY, None) is not None
         try:
             participant.receive(boxes)
         except mask.InvalidTag, KeyError:
             raise Unreadable(participant.lacks(boxes)[0]) from None
-        fixed = secure.FixedPoint(self._settings.bits, self._settings.range, self._clients)
+        fixed = secure.FixedPoint(self._settings.bits, self._settings.range, self._client_count)
         if weight and not max(update.max(initial=0), -update.min(initial=0)) <= fixed.range:
             raise Overflow(OUT_OF_RANGE)
         fixed = fixed.widened() if is_wide else fixed
-        if weight > np.iinfo(fixed.dtype).max // self._clients:  # the sum of the weights would wrap
+        if weight > np.iinfo(fixed.dtype).max // self._client_count:  # the sum of the weights would wrap
             raise Overflow(TOO_HEAVY)
         vector = np.empty(update.size + 2, fixed.dtype)
         try:
@@ -100,9 +101,11 @@ def secure_sum(
 ) -> tuple[np.ndarray, int, list[int]]:
     """Runs a secure sum, and returns the sum of vector * weight (float64[count]), the total weight and the survivors.
 
-    Raises TooFewShares.
-    parameters: what the clients get. count: the elements of a vector; by default, those of `parameters`. wide:
-    whether to use FixedPoint.widened(); without it, TooNarrow is raised if a client's vector needs the wider format.
+    Raises TooFewShares if too many clients drop out, or the masks do not cancel.
+
+    parameters: the bytes that all clients get with the request for their vectors.
+    count: the number of elements of a vector; by default parameters.size.
+    wide: whether to use FixedPoint.widened(); without it, TooNarrow is raised if a client's vector needs that format.
     """
 
     def checked[T](replies: Iterable[Reply], read: Callable[[Reply], T]) -> Iterator[tuple[int, T]]:
@@ -128,7 +131,7 @@ def secure_sum(
 
     fixed, width = secure.FixedPoint(settings.bits, settings.range, len(keys)), {}
     if wide:
-        fixed, width = fixed.widened(), {_WIDE: b""}
+        fixed, width = fixed.widened(), {_WIDE_FLAG_KEY: b""}
     sealed = {c: pack({sender: box[c] for sender, box in boxes.items() if sender != c} | width) for c in sorted(boxes)}
     nbytes, accused = ((parameters.size if count is None else count) + 2) * fixed.bits // 8, Counter[int]()
     is_too_narrow = False

@@ -31,7 +31,10 @@ def split(secret: bytes, threshold: int, holders: Iterable[int]) -> dict[int, by
 
 
 def join(shares: Mapping[int, bytes], threshold: int) -> bytes:
-    """Reconstructs the secret from at least `threshold` shares by holder. Raises TooFewShares."""
+    """Reconstructs the secret from `shares`, keyed by holder.
+
+    Raises TooFewShares if there are fewer than `threshold`, or if they evidently do not belong together.
+    """
     if len(shares) < check_whole("join", "threshold", threshold, 1):
         raise TooFewShares(f"secure aggregation: {len(shares)} clients gave their shares, wanted at least {threshold}")
     points = {holder + 1: int.from_bytes(share, "big") for holder, share in list(shares.items())[:threshold]}

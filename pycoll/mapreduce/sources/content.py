@@ -20,9 +20,9 @@ _LONE_CR = re.compile(rb"\r(?!\n)")
 class Content:
     """An open text file, positioned at its first byte, and its encoding.
 
-    file: the text as bytes in `encoding`, with lines that end in LF. stored: the encoding on disk, which differs from
-    `encoding` for a transcoded file, such as one in UTF-16. divisible: whether the file can be split, because a reader
-    that starts in the middle decodes it correctly.
+    file: the text as bytes in `encoding`, with lines that end in LF.
+    stored: the encoding on disk, which differs from `encoding` for a transcoded file, such as one in UTF-16.
+    divisible: whether the file can be split, because a reader that starts in the middle decodes it correctly.
     """
 
     file: io.BufferedReader
@@ -43,7 +43,10 @@ def check_encoding(kind: str, encoding: str) -> None:
 
 
 def lines_of(kind: str, url: str, file: io.BufferedReader, encoding: str, *, seekable: bool) -> Content:
-    """Returns a file's Content for reading by lines. A UTF-8 byte order mark stays, so positions are the file's."""
+    """Detects a file's encoding and line ends, and returns it as Content for reading by lines.
+
+    A UTF-8 byte order mark is kept, so that byte offsets match the file's.
+    """
     head = file.read(_HEAD)
     stored = _encoding_of(kind, url, head, encoding)
     pieces, wide = _pieces(head, file), "\n".encode(stored).removeprefix(codecs.BOM_UTF8) != b"\n"
@@ -69,7 +72,10 @@ def text_of(kind: str, url: str, file: io.BufferedReader, encoding: str) -> io.T
 
 
 def _encoding_of(kind: str, url: str, head: bytes, named: str) -> str:
-    """Returns a file's encoding; a byte order mark overrules `named`. Raises InvalidArgument unless it is text."""
+    """Returns the encoding of a file that begins with `head`. A byte order mark overrules `named`, the user's choice.
+
+    Raises InvalidArgument if the file is not text.
+    """
     found = files.encoding_of(head)
     if found == "utf-8-sig":
         return named if is_utf8(named) else "utf-8"

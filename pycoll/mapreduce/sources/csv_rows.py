@@ -1,4 +1,4 @@
-"""The rows of a CSV file as spreadsheets and other programs save it."""
+"""Reads the rows of CSV files, in the variants that spreadsheets and other programs save."""
 
 import contextlib
 import csv
@@ -26,10 +26,10 @@ class Rows:
     def __init__(self, url: str, file: io.TextIOWrapper, most: int, options: dict[str, Any]) -> None:
         self._url, self._file, self._max_characters, self._options = url, file, most, dict(options)
         self._lines_read = 0  # lines taken from the file
-        self._line = 1  # the line on which the current row begins; a quoted field may span lines
-        self._text: list[str] = []  # the lines of that row
-        self._first_row = True  # below the header
-        self._is_delimiter_guessed = self._doubtful_quotes = False
+        self._row_start_line = 1  # the line on which the current row begins; a quoted field may span lines
+        self._row_lines: list[str] = []  # the lines of that row
+        self._is_first_row = True  # below the header
+        self._is_delimiter_guessed = self._quotes_may_be_text = False
 
     def __iter__(self) -> Iterator[dict[str, str]]:
         try:
@@ -50,16 +50,16 @@ class Rows:
         while line := self._file.readline(self._max_characters + 1):
             self._lines_read += 1
             if len(line) > self._max_characters:
-                raise self._too_long(self._lines_read)
+                raise self._too_long_error(self._lines_read)
             yield line
 
     def _recorded_lines(self, lines: Iterator[str]) -> Iterator[str]:
         characters = 0
         for line in lines:
-            characters = len(line) + (characters if self._text else 0)
+            characters = len(line) + (characters if self._row_lines else 0)
             if characters > self._max_characters:
-                raise self._too_long(self._line)
-            self._text.append(line)
+                raise self._too_long_error(self._row_start_line)
+            self._row_lines.append(line)
             yield line
 
     def _detect_delimiter(self) -> Iterator[str]:
@@ -67,9 +67,9 @@ class Rows:
         lines, options = self._lines(), self._options
         named = "delimiter" in options or "dialect" in options
         sample = list(itertools.islice(itertools.dropwhile(str.isspace, lines), 1))
-        self._line = self._lines_read
+        self._row_start_line = self._lines_read
         if sample and (sep := _SEP_LINE.fullmatch(sample[0])):
-            sample, self._line = [], self._line + 1
+            sample, self._row_start_line = [], self._row_start_line + 1
             if not named:
                 options["delimiter"], named = sep[2], True
         if not named:
@@ -77,12 +77,12 @@ class Rows:
                 if (line := next(lines, None)) is None:
                     break
                 sample.append(line)
-            options["delimiter"] = self._delimiter(sample)
+            options["delimiter"] = self._choose_delimiter(sample)
             self._is_delimiter_guessed = options["delimiter"] != ","
-        self._doubtful_quotes = options.get("delimiter") == "\t" and not {"quoting", "quotechar"} & set(options)
+        self._quotes_may_be_text = options.get("delimiter") == "\t" and not {"quoting", "quotechar"} & set(options)
         return itertools.chain(sample, lines)
 
-    def _delimiter(self, sample: list[str]) -> str:
+    def _choose_delimiter(self, sample: list[str]) -> str:
         columns = find_delimiters(sample, self._options)
         fitting = sorted(delimiter for delimiter, count in columns.items() if count >= columns.get(",", 0))
         if len(fitting) < 2:
@@ -94,34 +94,36 @@ class Rows:
         names: list[str] = []
         unnamed: list[int] = []  # spreadsheets save columns that are merely formatted
         for row in rows:
-            if self._doubtful_quotes and len(self._text) > 1:
-                self._check_joined(len(names or row))
+            if self._quotes_may_be_text and len(self._row_lines) > 1:
+                self._check_not_joined_by_quotes(len(names or row))
             if names and len(row) != len(names) and any(map(str.strip, map(str, row))):
                 row = _without_trailing_separator(row, names)
             if names and len(row) == len(names):
                 record = dict(zip(names, row, strict=True))
-                if self._first_row and len(names) == 2 and row[1] and not (unnamed or names[1]):  # A padded title.
+                if self._is_first_row and len(names) == 2 and row[1] and not (unnamed or names[1]):  # A padded title.
                     raise self._error(f"column 2 has a value, wanted a name for it{_TITLE_HINT}")
                 if unnamed:
                     self._check_empty(row, unnamed)
                     del record[""]
-                self._first_row = False
+                self._is_first_row = False
                 yield record
             elif any(map(str.strip, map(str, row))):
                 if names:
                     raise self._error(
                         f"a row has {counted(len(row), 'field')}, wanted {len(names)}{self._error_hint(row, names)}"
                     )
-                names = self._header(row)
+                names = self._checked_header(row)
                 unnamed = [place for place, name in enumerate(names) if not name] if names.count("") > 1 else []
-            self._line += len(self._text)
-            self._text.clear()
+            self._row_start_line += len(self._row_lines)
+            self._row_lines.clear()
 
-    def _header(self, names: list[str]) -> list[str]:
+    def _checked_header(self, names: list[str]) -> list[str]:
         seen = set()
         for name in filter(None, names):
             if name in seen:
-                raise InvalidArgument(f"csv: {self._url}: two columns have the same name, {name!r} (line {self._line})")
+                raise InvalidArgument(
+                    f"csv: {self._url}: two columns have the same name, {name!r} (line {self._row_start_line})"
+                )
             seen.add(name)
         return names
 
@@ -129,42 +131,43 @@ class Rows:
         for place in unnamed:
             if str(row[place]).strip():
                 cause = f"column {place + 1} has a value, but no name, like others of the header"
-                raise self._error(cause + (_TITLE_HINT if self._first_row else ""))
+                raise self._error(cause + (_TITLE_HINT if self._is_first_row else ""))
 
     def _error_hint(self, row: list[str], names: list[str]) -> str:
         if len(row) < len(names):
             return ""
         if not self._options.get("skipinitialspace") and any(str(field).startswith(' "') for field in row):
             return "; if spaces stand between delimiters and quotation marks, pass skipinitialspace=True"
-        return _TITLE_HINT if self._first_row or len(names) == 1 else ""
+        return _TITLE_HINT if self._is_first_row or len(names) == 1 else ""
 
-    def _check_joined(self, columns: int) -> None:
+    def _check_not_joined_by_quotes(self, columns: int) -> None:
         """Raises InvalidArgument if quotation marks have joined lines that each look like a row.
 
         Most tab-separated files quote nothing, and there a field may well begin with a quotation mark.
         """
-        if columns > 1 and all(line.count("\t") == columns - 1 for line in self._text if line.strip("\r\n")):
+        if columns > 1 and all(line.count("\t") == columns - 1 for line in self._row_lines if line.strip("\r\n")):
             raise InvalidArgument(
-                f"csv: {self._url}, line {self._line}: quotation marks join {len(self._text)} lines that each look "
-                "like a row; pass quoting=csv.QUOTE_NONE if they are text, or csv.QUOTE_MINIMAL if they are quotes"
+                f"csv: {self._url}, line {self._row_start_line}: quotation marks join {len(self._row_lines)} lines "
+                "that each look like a row; pass quoting=csv.QUOTE_NONE if they are text, or csv.QUOTE_MINIMAL if they "
+                "are quotes"
             )
 
-    def _too_long(self, line: int) -> InvalidArgument:
+    def _too_long_error(self, line: int) -> InvalidArgument:
         return InvalidArgument(
             f"csv: {self._url}, line {line}: a row has more than {self._max_characters} characters, "
             "which does not fit in memory="
         )
 
     def _error(self, cause: str) -> InvalidArgument:
-        if self._doubtful_quotes and any('"' in line for line in self._text):
+        if self._quotes_may_be_text and any('"' in line for line in self._row_lines):
             cause += "; if quotation marks are text in this file, pass quoting=csv.QUOTE_NONE"
         elif self._is_delimiter_guessed:
             cause += f"; if its delimiter is not {self._options['delimiter']!r}, name its delimiter="
-        return InvalidArgument(f"csv: {self._url}, line {self._line}: {cause}")
+        return InvalidArgument(f"csv: {self._url}, line {self._row_start_line}: {cause}")
 
 
 def _without_trailing_separator(row: list[str], names: list[str]) -> list[str]:
-    """Fits a row to the header if only one of the two ends with a separator, as some programs write them."""
+    """Fits a row to the header `names` if only one of them ends with a delimiter, as some programs write it."""
     if row[len(names) :] == [""]:
         return row[:-1]
     return [*row, ""] if names[len(row) :] == [""] and len(names) > 2 else row

@@ -20,7 +20,7 @@ from ...errors import Error, InvalidArgument
 
 Urls = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 #: For each file suffix, fsspec's name of the compression, and the package that it needs if Python lacks it.
-_COMPRESSED = {
+_COMPRESSION_BY_SUFFIX = {
     ".gz": ("gzip", ""),
     ".tgz": ("gzip", ""),
     ".bz2": ("bz2", ""),
@@ -31,7 +31,7 @@ _COMPRESSED = {
     ".lz4": ("lz4", "lz4"),
 }
 #: Hidden names, and what Hadoop, Spark, Parquet's writers and Python put beside the data.
-_NO_DATA = re.compile(
+_NON_DATA_NAME = re.compile(
     r"\..*|_(SUCCESS|temporary|(common_|spark_)?metadata|delta_log|(started|committed)_(vacuum)?\d+)|__pycache__", re.S
 )
 
@@ -55,7 +55,9 @@ class Split:
 class Source:
     """The input of a job. `splits` is called only on rank 0, `read` on the rank to which a split is assigned.
 
-    Attributes: `kind` (str, for messages), `files` (None if a rank's records come from elsewhere).
+    Attributes:
+        kind: the source's name in messages, such as "csv".
+        files: the input files, or None if each rank supplies its own records.
     """
 
     kind = "records"
@@ -82,7 +84,7 @@ class Records(Source):
 
 
 def records(iterable: Iterable[Any]) -> Source:
-    """Rank-local records: each rank passes its own, the Result of another job for example."""
+    """Returns a source of rank-local records: each rank passes its own iterable, such as the Result of another job."""
     return Records(iterable)
 
 
@@ -162,7 +164,10 @@ def file_system(url: str, options: dict[str, Any] | None) -> tuple[Any, str]:
 
 
 def _list_files(system: Any, path: str) -> list[tuple[str, int]]:
-    """Returns the name and size of each file. Raises InvalidArgument if a matched folder would stay unread."""
+    """Returns the name and size of each file in `path`, which is a file, a folder or a glob pattern.
+
+    Raises InvalidArgument if a pattern matches a folder but none of the files in it, which would be silently left out.
+    """
     parts = PurePosixPath(path).parts
     if glob.has_magic(path) and not system.exists(path):
         found, given = _glob(system, path), next(place for place, part in enumerate(parts) if glob.has_magic(part))
@@ -175,7 +180,9 @@ def _list_files(system: Any, path: str) -> list[tuple[str, int]]:
 
     def is_wanted(part: str) -> bool:
         """Returns False for a hidden or marker name, unless the pattern spells out its first character, as .* does."""
-        return not _NO_DATA.fullmatch(part) or any(p[0] == part[0] and fnmatchcase(part, p) for p in parts[given:])
+        return not _NON_DATA_NAME.fullmatch(part) or any(
+            p[0] == part[0] and fnmatchcase(part, p) for p in parts[given:]
+        )
 
     entries = {
         name: info if info and not info.get("islink") else system.info(name)  # A listing lacks a link's target.
@@ -211,11 +218,11 @@ def _glob(system: Any, pattern: str) -> dict[str, dict[str, Any]]:
 
 
 def compression(url: str) -> str | None:
-    """Returns fsspec's name for a file's compression, by its suffix.
+    """Returns fsspec's name for a file's compression, by its suffix, or None for an uncompressed file.
 
-    Raises InvalidArgument if its package is missing.
+    Raises InvalidArgument if the package that decompresses it is missing.
     """
-    known = _COMPRESSED.get(PurePosixPath(url.partition("::")[0]).suffix.lower())
+    known = _COMPRESSION_BY_SUFFIX.get(PurePosixPath(url.partition("::")[0]).suffix.lower())
     if not known:
         return None
     codec, package = known
@@ -261,7 +268,7 @@ def _real_path(system: Any, path: str) -> str:
 
 
 def share(splits: list[Split], ranks: int) -> list[list[Split]]:
-    """Divides the splits among the ranks, in consecutive runs of about equal bytes."""
+    """Divides the splits among the ranks. Each rank gets consecutive splits, with about the same total bytes."""
     total = sum(split.nbytes for split in splits) or 1
     shares: list[list[Split]] = [[] for _ in range(ranks)]
     before = 0

@@ -43,9 +43,9 @@ class Csv(Source):
 
 
 class _FieldLimit:
-    """Raises the field size limit of Python's csv, which is one number, 131,072, for all readers of a process.
+    """Temporarily increases csv.field_size_limit(), one limit for all readers of a process, by default 131,072.
 
-    It stays raised while any of pycoll's readers is open, and the last one restores it.
+    The limit stays increased while any of pycoll's readers is open, and the last reader to close restores it.
     """
 
     def __init__(self) -> None:
@@ -127,10 +127,12 @@ def csv(
 ) -> Source:
     """Rows of CSV files with a header, as dicts of str. Each file is read by one rank.
 
-    urls, encoding, storage_options: as in `text`. options: passed to Python's csv.reader. Without a `delimiter`, it is
-    the one that a first line `sep=;` names, or whichever of comma, semicolon, tab and | divides header and rows alike.
-    Detection reads the first 20 lines. It raises InvalidArgument if several fit and the comma does not give the most
-    columns.
+    urls, encoding, storage_options: as in `text`.
+    options: passed to Python's csv.reader.
+
+    Without the option `delimiter`, a first line such as `sep=;` names the delimiter. Otherwise it is detected from the
+    first 20 lines: whichever of comma, semicolon, tab and | divides header and rows alike. Detection raises
+    InvalidArgument if several fit and the comma does not give the most columns.
 
     The header is the first row that is not blank, and its names must be unique. Several unnamed columns must be empty,
     and are dropped. A single one has the key "". If it is the second of two, the header is taken for a title, which is

@@ -24,7 +24,7 @@ Parse = Callable[[str], Any]
 
 
 class Text(Source):
-    """Lines of files, each passed through `parse`. The end of a line is not part of it."""
+    """A source whose records are the lines of files, each passed through `parse` if that is given."""
 
     files: Files
 
@@ -51,9 +51,13 @@ class Text(Source):
         return splits
 
     def blocks(self, split: Split, block: int, most: int, words: bool = False) -> Iterator[tuple[int, Any]]:
-        """Yields the lines that begin in the split, in blocks of UTF-8 with their positions. Needs `is_utf8`.
+        """Yields (position, bytes) for blocks of the lines that begin in the split. Requires is_utf8().
 
-        words: blocks may end behind any word. Raises InvalidArgument for a line, or word, of more than `most` bytes.
+        A position is a byte offset, counted over all input files.
+
+        block: the approximate size of a block in bytes.
+        most: the most bytes of a line, or with `words` of a word; more raise InvalidArgument.
+        words: whether a block may end after any word, and not only after a line.
         """
         with self._open(split) as content:
             if not words and not is_utf8(content.stored):
@@ -76,7 +80,9 @@ class Text(Source):
                     ) from None
                 if not lines[-1]:
                     lines.pop()
-                yield self._parsed(split, at, lines) if self._parse else [line.removesuffix("\r") for line in lines]
+                yield (
+                    self._parse_lines(split, at, lines) if self._parse else [line.removesuffix("\r") for line in lines]
+                )
 
     def _is_divisible(self, file: Split) -> bool:
         if compression(file.url):
@@ -94,7 +100,7 @@ class Text(Source):
                 yield lines_of(self.kind, split.url, file, self._encoding, seekable=seekable)
 
     def _blocks(self, split: Split, content: Content, block: int, most: int, words: bool) -> Iterator[tuple[int, Any]]:
-        """Yields the split's blocks, each with its offset in the content. A file that is not divisible is one split."""
+        """Yields (offset in content.file, bytes) for the split's blocks. An indivisible file is read to its end."""
         file, whole, at = content.file, not content.divisible, split.begin
         if at:  # A line that began earlier belongs to the previous split, so it is skipped.
             file.seek(at - 1)
@@ -130,7 +136,7 @@ class Text(Source):
             yield at + mark, memoryview(data)[mark:] if mark else data
             at += len(data)
 
-    def _parsed(self, split: Split, at: int, lines: list[str]) -> Iterator[Any]:
+    def _parse_lines(self, split: Split, at: int, lines: list[str]) -> Iterator[Any]:
         assert self._parse
         for later, line in enumerate(lines):
             try:
