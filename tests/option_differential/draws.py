@@ -166,6 +166,8 @@ def _draw_ddp(script, dice, ranks):
         script.parameters.discard("sparse")
         for name in "static_graph", "skip_all_reduce_unused_params":
             arguments.pop(name, None)
+    if script.dtype == torch.float16:  # It cannot add sparse tensors of this type on the CPU.
+        script.parameters.discard("sparse")
     if script.join is not None or script.micro_batches[0] > 1 or script.dtype != torch.float32 or script.is_copied:
         arguments.pop("delay_all_reduce_named_params", None)
     if script.join is not None:
