@@ -13,13 +13,16 @@ from ..control.connection import Connection
 RETRY = b"~"  # Tells a rank of another job to retry, since its job may get the port next.
 ACKNOWLEDGED = b"="  # Acknowledges a rank. A connection that ends before this was to a job that did not want the rank.
 PARENT = b"^"  # Replaces ACKNOWLEDGED, and is followed by the parent that the rank must connect to.
-_ALL = b"+"
-_RECORD = struct.Struct("!II")  # a rank, and the number of its bytes
+_SUCCESS_MARK = b"+"
+_RECORD_HEADER = struct.Struct("!II")  # a rank, and the number of its bytes
 
 
 def pack_record(rank: int, data: bytes) -> bytes:
-    """Returns one rank's bytes behind a header. The records of a subtree are concatenated in any order."""
-    return _RECORD.pack(rank, len(data)) + data
+    """Returns one rank's record: a header with the rank and the length, and then `data`.
+
+    The records of a subtree of the rendezvous tree are concatenated in any order.
+    """
+    return _RECORD_HEADER.pack(rank, len(data)) + data
 
 
 def in_order(records: bytes, size: int) -> list[bytes]:
@@ -29,8 +32,8 @@ def in_order(records: bytes, size: int) -> list[bytes]:
     """
     found, offset = {}, 0
     while offset < len(records):
-        rank, count = _RECORD.unpack_from(records, offset)
-        offset += _RECORD.size + count
+        rank, count = _RECORD_HEADER.unpack_from(records, offset)
+        offset += _RECORD_HEADER.size + count
         found[rank] = records[offset - count : offset]
     try:
         return [found[rank] for rank in range(size)]
@@ -39,14 +42,14 @@ def in_order(records: bytes, size: int) -> list[bytes]:
 
 
 def pack_all(everything: Sequence[bytes]) -> bytes:
-    """Returns rank 0's answer, which holds every rank's bytes."""
+    """Returns rank 0's answer to a rendezvous round: the bytes of all ranks, in rank order and compressed."""
     counts = struct.pack(f"!{len(everything)}I", *map(len, everything))
-    return _ALL + zlib.compress(counts + b"".join(everything), 1)
+    return _SUCCESS_MARK + zlib.compress(counts + b"".join(everything), 1)
 
 
 def unpack_all(answer: bytes, size: int) -> list[bytes]:
     """Returns every rank's bytes from rank 0's answer, or raises the error that the answer holds instead."""
-    if not answer.startswith(_ALL):
+    if not answer.startswith(_SUCCESS_MARK):
         raise error_in(answer)
     everything = zlib.decompress(answer[1:])
     if len(everything) == 4 * size:

@@ -27,9 +27,9 @@ _ADVICE = "give each job its own port, or its own PYCOLL_JOB_ID"
 
 
 class Identity(NamedTuple):
-    """The facts by which a process identifies its job. All strings are fingerprints, and `job` is "" if it has no id.
+    """The facts by which a process identifies its job. All strings are hashes, and `job` is "" if the job has no id.
 
-    as_first: the command lines that rank 0 may have, if numbers in this process's command line are its rank.
+    as_first: guesses of rank 0's command line, made by replacing this process's rank with 0 in its own.
     has_rank_argument: the process gets its rank from its command line.
     """
 
@@ -76,7 +76,10 @@ class Identity(NamedTuple):
         return self.command == other.command and self._shares_folder(other)
 
     def is_first_of(self, other: Identity) -> bool:
-        """Whether `other` has the same command line as this process (rank 0), except for its own rank in place of 0."""
+        """Whether `other` has the command line of this process (rank 0), except for the rank number in it.
+
+        On the same host, the two must also have the same working directory.
+        """
         return self.command in other.as_first and self._shares_folder(other)
 
     def _shares_folder(self, other: Identity) -> bool:
@@ -94,10 +97,10 @@ class Applicants:
     """
 
     def __init__(self, job: Job, own: Identity, second_job_wait: float) -> None:
-        self._job, self._own, self._second_job_wait = job, own, second_job_wait
+        self._job, self._root_identity, self._second_job_wait = job, own, second_job_wait
         self.waiting: dict[Connection, Identity] = {}
-        self._sure: dict[int, Connection] = {}  # This and the next are indexed by rank.
-        self._unsure: dict[int, Connection] = {}
+        self._sure_ranks: dict[int, Connection] = {}  # This and the next are indexed by rank.
+        self._unsure_ranks: dict[int, Connection] = {}
         self._other_roots: list[Identity] = []  # other processes that claim to be rank 0
         self._conflict = ""  # the first sign of a second job
         self._second_job_wait_start = 0.0  # the time of that sign, or else of the last unsure arrival
@@ -105,12 +108,16 @@ class Applicants:
     @property
     def ranks(self) -> dict[int, Connection]:
         """The connections that count as this job's ranks so far, by rank."""
-        return self._sure if self._conflict else self._sure | self._unsure
+        return self._sure_ranks if self._conflict else self._sure_ranks | self._unsure_ranks
 
     def add(self, connection: Connection, identity: Identity) -> None:
-        """Registers a process. Raises TransportError if the job's own ranks contradict each other."""
-        rank, sure = connection.rank, self._own.matches(identity)
-        self.waiting[connection], peers, conflict = identity, self._sure if sure else self._unsure, ""
+        """Registers a process that has connected to rank 0.
+
+        Raises TransportError if it surely belongs to this job, but has another world size, a rank outside the world, or
+        the rank of another such process.
+        """
+        rank, sure = connection.rank, self._root_identity.matches(identity)
+        self.waiting[connection], peers, conflict = identity, self._sure_ranks if sure else self._unsure_ranks, ""
         if rank == self._job.root:
             self._other_roots.append(identity)
             conflict = f"two processes claim rank {rank} at port {self._job.port}"
@@ -119,10 +126,10 @@ class Applicants:
             if sure:
                 raise TransportError(f"init: {conflict}")
         else:
-            if rank in self._sure or rank in self._unsure:
+            if rank in self._sure_ranks or rank in self._unsure_ranks:
                 conflict = f"two processes claim rank {rank}"
             if sure and rank in peers:
-                raise TransportError(f"init: {conflict}: {self._advice()}")
+                raise TransportError(f"init: {conflict}: {self._conflict_advice()}")
             peers[rank] = connection
         if not self._conflict and (conflict or not sure):
             self._conflict, self._second_job_wait_start = conflict, time.monotonic()
@@ -134,20 +141,22 @@ class Applicants:
 
     def counts(self, connection: Connection) -> bool:
         """Whether the connection currently counts as one of this job's ranks."""
-        return self.is_sure(connection) or (not self._conflict and self._unsure.get(connection.rank) is connection)
+        return self.is_sure(connection) or (
+            not self._conflict and self._unsure_ranks.get(connection.rank) is connection
+        )
 
     def is_sure(self, connection: Connection) -> bool:
-        return self._sure.get(connection.rank) is connection
+        return self._sure_ranks.get(connection.rank) is connection
 
     def are_complete(self) -> bool:
         """Whether all ranks of the job have arrived. Raises TransportError if two jobs cannot be told apart."""
         settled = time.monotonic() > self._second_job_wait_start + self._second_job_wait
-        twin = any(self._own.matches(rival) for rival in self._other_roots)
-        if not twin and len(self._sure) == self._job.size - 1:
+        twin = any(self._root_identity.matches(rival) for rival in self._other_roots)
+        if not twin and len(self._sure_ranks) == self._job.size - 1:
             return True
         if self._conflict and settled and (twin or not all(map(self._matches_a_root, self.waiting.values()))):
-            raise TransportError(f"init: {self._conflict}: {self._advice()}")
-        if self._conflict or len(self._sure) + len(self._unsure) < self._job.size - 1:
+            raise TransportError(f"init: {self._conflict}: {self._conflict_advice()}")
+        if self._conflict or len(self._sure_ranks) + len(self._unsure_ranks) < self._job.size - 1:
             return False
         if self._differ_only_by_rank() or self._have_one_launcher():
             return True
@@ -156,7 +165,7 @@ class Applicants:
         log.info(
             "init: rank %d has a different command line or working directory than rank 0, and is accepted because no "
             "other job has connected to port %d; set the same PYCOLL_JOB_ID on all ranks to identify the job",
-            *(min(self._unsure), self._job.port),
+            *(min(self._unsure_ranks), self._job.port),
         )
         return True
 
@@ -166,19 +175,23 @@ class Applicants:
         Two commands that end in 0 and 1 may also be two jobs with those seeds. So a third distinct command is required,
         unless the processes get their ranks from their command lines.
         """
-        unsure = [self.waiting.get(connection) for connection in self._unsure.values()]
-        numbered = [each for each in unsure if each and self._own.is_first_of(each)]
+        unsure = [self.waiting.get(connection) for connection in self._unsure_ranks.values()]
+        numbered = [each for each in unsure if each and self._root_identity.is_first_of(each)]
         if len(numbered) < len(unsure):
             return False
         return len({each.command for each in numbered}) > 1 or all(each.has_rank_argument for each in numbered)
 
     def _have_one_launcher(self) -> bool:
-        here = self._own.host, self._own.pid_namespace
-        pids = {each.pid for each in (self._own, *self.waiting.values()) if (each.host, each.pid_namespace) == here}
+        here = self._root_identity.host, self._root_identity.pid_namespace
+        pids = {
+            each.pid
+            for each in (self._root_identity, *self.waiting.values())
+            if (each.host, each.pid_namespace) == here
+        }
         return len(pids) == self._job.size and process_tree.have_one_launcher(pids)
 
     def _matches_a_root(self, identity: Identity) -> bool:
-        return any(identity.matches(first) for first in (self._own, *self._other_roots))
+        return any(identity.matches(first) for first in (self._root_identity, *self._other_roots))
 
-    def _advice(self) -> str:
+    def _conflict_advice(self) -> str:
         return f"{self._job.launcher} must count processes, not nodes; if the address is in use by two jobs, {_ADVICE}"

@@ -29,7 +29,10 @@ class Arrivals:
     """
 
     def __init__(self, rank: int, size: int, here: int, job: str) -> None:
-        """Announces this rank. here: the number of ranks on this host. job: a name that no other job has."""
+        """Announces to the host's other ranks that this rank has reached init().
+
+        here: the number of ranks on this host. job: a name that no other job has.
+        """
         self.rank, self.size = rank, size
         # A socket's name has at most 107 bytes, and the job's may be a long path.
         self._local_size, self._prefix = here, f"pycoll/{hashlib.sha256(os.fsencode(job)).hexdigest()[:32]}/"
@@ -77,7 +80,10 @@ class Arrivals:
         return "a rank" if self._local_size == self.size else "a rank on another host"
 
     def give_up(self, missing: str) -> None:
-        """Tells the other ranks who is missing, before they see this process exit."""
+        """Tells this host's other ranks that this rank has timed out waiting for the ranks that `missing` describes.
+
+        It then sleeps briefly, so that they read this before they see this process exit.
+        """
         # Ranks can give up at the same moment, so each takes a name of its own. A second init() finds its name taken.
         with suppress(OSError):
             self._publish(f"{self.rank} without {missing}"[:60])
@@ -89,10 +95,10 @@ class Arrivals:
 
 
 def meet[T](start: Callable[[], T], timeout: float) -> T:
-    """Runs `start`, which waits for all ranks, under a deadline, and returns its result.
+    """Runs `start`, which blocks until all ranks have called it, on a thread with a deadline, and returns its result.
 
     Raises PeerFailed if a rank of this host dies meanwhile, and Timeout after `timeout` seconds; `start` then keeps
-    running on its thread.
+    running on its thread. If the program has initialized MPI below MPI_THREAD_MULTIPLE, `start` is called directly.
     """
     arrivals = Arrivals.from_environment()
     if launcher.is_single_threaded(launcher.load_mpi()):

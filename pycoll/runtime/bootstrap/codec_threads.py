@@ -13,7 +13,7 @@ _fewest_cores = _MOST_THREADS  # A subgroup sees only some of a machine's ranks,
 
 
 class Allowance(NamedTuple):
-    """The CPU resources that one rank may use. cores: its affinity mask."""
+    """The CPU resources that one rank may use. cores: its affinity bit mask. quotas: its cgroups' CPU quotas."""
 
     cores: int
     quotas: Quotas

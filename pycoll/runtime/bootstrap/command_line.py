@@ -33,8 +33,8 @@ def as_first(command: str, rank: int) -> list[str]:
 def tells_rank(rank: int) -> bool:
     """Whether this process evidently gets its rank from its command line.
 
-    That is so if exactly one number there equals `rank`, and neither an environment variable nor a parent process can
-    have supplied the rank.
+    That is so if exactly one number in the arguments equals `rank`, and neither an environment variable nor a parent
+    process can have supplied the rank.
     """
     if re.findall(r"[0-9]+", " ".join(sys.argv[1:])).count(str(rank)) != 1:
         return False

@@ -40,7 +40,11 @@ _BOOT_ID = re.compile(r" [0-9a-f]{8}-[0-9a-f-]{27} ")  # matches the boot id in 
 
 @dataclass(frozen=True)
 class Group:
-    """The transports and the roster from which a _core.Communicator is made."""
+    """The transports and the roster (the facts about all ranks) from which a _core.Communicator is made.
+
+    node: the shared-memory transport within this node.
+    world: the MPI or TCP transport among all ranks, or None if they use only shared memory.
+    """
 
     node: Any
     world: Any | None
@@ -58,9 +62,9 @@ class Group:
 
 
 class _ProcessInfo(NamedTuple):
-    """The part of a rank's self-description that differs from rank to rank.
+    """The facts that a rank sends about its own process when a group is formed, as opposed to those about its node.
 
-    monitor: the name, port and token of its monitor, or empty.
+    monitor: the name, port and token of the rank's monitoring server, or empty if it has none.
     """
 
     pid: int
@@ -101,10 +105,11 @@ def make_group(
 ) -> Group:
     """Forms a group of processes that do not know each other yet. Collective over the rendezvous.
 
-    link: the _mpi.Link that has all these ranks, if MPI started them. extension: given when newcomers are admitted.
+    link: the _mpi.Link that has all these ranks, if MPI started them.
+    extension: given when new ranks join a running job, whose TCP link is then extended if possible.
 
-    Raises on every rank: InvalidArgument if settings are wrong on one, MismatchError if they differ, TransportError if
-    any rank could not do its part.
+    Raises on every rank: InvalidArgument if any rank's settings are invalid, MismatchError if the ranks' settings
+    differ, and TransportError if any rank fails to set up its transports.
     """
     with rendezvous.series():
         return _make_group(rendezvous, settings, link, extension)
@@ -131,7 +136,7 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
             warn_of_unnamed([fact["host"] for fact in facts], [fact["site"] for fact in facts])
         if not facts[0]["first_group"]:  # A later group may have only some of the job's hosts.
             warn_of_unmatched(settings.sites, set(map(str, numbers)).union(*(fact["site_entries"] for fact in facts)))
-    peers = list(map(_peer, numbers, facts, processes, sites, strict=True))
+    peers = list(map(_make_peer, numbers, facts, processes, sites, strict=True))
     if link and not all(fact["mpi_threads"] for fact in facts):
         link.forbid_threads()
     avoids_mpi = bool(guard) or settings.avoids_mpi
@@ -187,7 +192,10 @@ def _make_group(rendezvous: Rendezvous, settings: Settings, link: Any | None, ex
 
 
 def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[str], bool]:
-    """Returns each rank's site as far as it is known, and whether a search for sites is needed."""
+    """Returns each rank's site as far as it is known, and whether the sites must still be found by measuring links.
+
+    A site is a set of hosts with no slow link between them. is_admission: new ranks are joining a running job.
+    """
     named, found = [fact["site"] for fact in facts], [fact["found_site"] for fact in facts]
     # Two hosts have only one link, and processes of one network namespace have none.
     networks = {fact["network"] or fact["node"] for fact in facts}
@@ -201,7 +209,10 @@ def _sites_of(facts: list[dict[str, Any]], *, is_admission: bool) -> tuple[list[
 
 
 def _speedup_of(facts: list[dict[str, Any]], sites: list[str]) -> float:
-    """Returns how many times faster links are inside sites, from PYCOLL_SITES or from a reused search."""
+    """Returns how many times faster links are inside sites than between them, or infinity if that is unknown.
+
+    The ratio comes from PYCOLL_SITES or from an earlier measurement of the sites.
+    """
     reused = (fact["found_site"]["speedup"] for fact, site in zip(facts, sites, strict=True) if site != fact["site"])
     return min(filter(None, [*reused, *(fact["site_speedup"] for fact in facts)]), default=math.inf)
 
@@ -232,9 +243,9 @@ def with_site_probe(group: Group) -> Group:
 
 
 def _pair_to_probe(facts: list[dict[str, Any]], roster: Roster) -> tuple[int, ...]:
-    """Returns the two ranks whose link is to be timed: rank 0, and the first rank of another site or else host.
+    """Returns the two ranks whose link speed is to be measured, or () if no network link lies between any ranks.
 
-    Empty if there is no network link between the ranks.
+    They are rank 0 and the first rank of another site, or the first rank of another host if there is only one site.
     """
     networks, sites = [fact["network"] or fact["node"] for fact in facts], roster.site_of()
     others = [rank for rank, network in enumerate(networks) if network != networks[0]]
@@ -249,9 +260,8 @@ def _warn_of_tcp(why: str) -> None:
 def connect(rendezvous: Rendezvous, settings: Settings, roster: Roster, shares_memory: bool) -> Group:
     """Sets up shared memory and transports for a roster's ranks, and returns the Group. Collective over the rendezvous.
 
-    shares_memory: passed to the SharedSegment, which carries out all exchanges.
-
-    Raises TransportError on every rank if any could not do its part.
+    shares_memory: whether any node has several ranks, as for SharedSegment.
+    Raises TransportError on every rank if the setup fails on any.
     """
     rank, members = rendezvous.rank, [peer.member for peer in roster.peers]
     transport, neighbours = roster.transport(settings.transport), roster.neighbours(rank)
@@ -349,8 +359,9 @@ def _gather_facts(
 ) -> tuple[list[dict[str, Any]], list[_ProcessInfo]]:
     """Gathers every rank's description of itself and checks that their settings agree.
 
-    Ranks with equal descriptions, as most ranks of a node have, share one dict in the result. card: the contact details
-    of this rank's observer.
+    Returns two lists, by rank: the dicts of host facts and settings, and the _ProcessInfo. Ranks with equal dicts, as
+    most ranks of a node have, share one dict object.
+    card: this rank's Observer.card(), with the address of its monitor, or None.
     """
     node, trouble, guard = "", "", settings.key.guard
     # A newcomer leaves the verdict to the members, who then have it on record.
@@ -407,7 +418,7 @@ def _gather_facts(
     return facts, list(map(_ProcessInfo._make, processes))
 
 
-def _peer(number: int, fact: dict[str, Any], process: _ProcessInfo, site: str) -> Peer:
+def _make_peer(number: int, fact: dict[str, Any], process: _ProcessInfo, site: str) -> Peer:
     member = _core.Member(number, fact["host"], process.pid, process.started, fact["weight"], process.program)
     node = f"{fact['node']} {fact['access']}"
     identity = process.pid, process.started, fact["worlds"]

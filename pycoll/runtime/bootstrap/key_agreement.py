@@ -27,46 +27,51 @@ _agreed_key: PerProcess[list[Key]] = PerProcess(lambda _: None)
 
 
 class KeyAgreement:
-    """One rank's side of the key agreement.
+    """One rank's side of agreeing on the job's key while a group is formed.
 
-    Its `fingerprint` goes into the group's first round, after which finish() changes `key`.
+    The caller sends `fingerprint` to all ranks in the first allgather. finish() then updates `key` in place.
     """
 
     def __init__(self, key: Key) -> None:
         self._key = key
-        self._candidate = key if key.is_drawn else next(iter(_agreed_key.get(list)), Key())
-        self.fingerprint = _USER_SET_KEY if key.guard or key.kind == "given" else _fingerprint(self._candidate)
+        self._candidate_key = key if key.is_drawn else next(iter(_agreed_key.get(list)), Key())
+        self.fingerprint = _USER_SET_KEY if key.guard or key.kind == "given" else _fingerprint(self._candidate_key)
 
     def finish(self, rendezvous: Rendezvous, settings: Settings, facts: list[dict[str, Any]], mpi: Any | None) -> None:
-        """Completes the key agreement, and stores the job's key in this rank's Key object.
+        """Completes the key agreement, and stores the job's key in this rank's Key object. Collective.
 
-        Collective. Raises TransportError. If the ranks still have different keys, connecting their link reports that.
-        facts: what each rank has sent in the first round. mpi: the _mpi.Link, if that carries the data.
+        facts: what each rank has sent in the first allgather.
+        mpi: the _mpi.Link, if MPI carries the group's data.
+
+        Raises TransportError if rank 0 cannot hand out a new key. If the ranks still have different keys afterwards,
+        that is reported when their TCP link is connected.
         """
         key, machines = self._key, {fact["network"] or fact["node"] for fact in facts}
         plaintext = None if key.encrypts else rendezvous
         if mpi and mpi.size == rendezvous.size:  # A store would show the key to whoever asks.
             plaintext = MpiRendezvous(launcher.load_mpi(), mpi.handle, settings.timeout)
         is_local = len(machines) == len({fact["user"] for fact in facts}) == 1
-        self._choose(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
+        self._adopt_common_key(rendezvous, [fact["key"] for fact in facts], is_local=is_local, plaintext=plaintext)
         if rendezvous.world_rank(rendezvous.rank) == 0 and not key.is_drawn:
             warn_of_short_secret(key.secret, str(key_file()) if key.kind == "user" else "PYCOLL_SECRET")
         if rendezvous.rank == 0 and mpi and key.encrypts and len(machines) > 1:
             _warn_of_mpi()
 
-    def _choose(
+    def _adopt_common_key(
         self, rendezvous: Rendezvous, fingerprints: Sequence[str], *, is_local: bool, plaintext: Rendezvous | None
     ) -> None:
         """Adopts the key that all ranks will use.
 
-        is_local: all ranks belong to one user on one machine. plaintext: the ranks' unencrypted channel, if the user
-        has chosen to send the job's data over it.
+        fingerprints: each rank's `fingerprint`.
+        is_local: all ranks belong to one user on one machine.
+        plaintext: an unencrypted channel over which a key may be sent, because the user has chosen to send the job's
+            data unencrypted too; else None.
         """
         # The rendezvous may have supplied the key by now.
         if self.fingerprint == _USER_SET_KEY or (rendezvous.proves_key and self._key.is_drawn):
             return
         if self.fingerprint and set(fingerprints) == {self.fingerprint}:
-            agreed = self._candidate
+            agreed = self._candidate_key
         elif _USER_SET_KEY not in fingerprints and is_local:
             agreed = _share_key_locally(rendezvous)
         elif _USER_SET_KEY not in fingerprints and plaintext:
@@ -90,9 +95,9 @@ def _fingerprint(key: Key) -> str:
 
 
 def _share_key_locally(rendezvous: Rendezvous) -> Key:
-    """Returns a new key, which rank 0 hands out over a Unix socket that admits only its user.
+    """Returns a new key, which rank 0 hands out over a Unix socket that admits only processes of the same user.
 
-    Other users may be able to read the rendezvous.
+    The key is not sent over the rendezvous, which other users may be able to read.
     """
     key, name, trouble = draw(), f"pycoll-key-{secrets.token_hex(8)}", ""
     if rendezvous.size == 1:

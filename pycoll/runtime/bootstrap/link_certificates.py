@@ -16,10 +16,12 @@ _POLL_INTERVAL = 0.1  # seconds after which a wait lets signal handlers run
 
 
 def pin_announced(link: Any, guard: Guard, rendezvous: Rendezvous, ranks: Sequence[int], gathered: list[bytes]) -> None:
-    """Checks and pins the certificates that the ranks have announced.
+    """Checks the certificates that the ranks have announced, and pins each to its rank in the TCP link.
 
     Collective, and a barrier. Raises TransportError on all ranks if one does not accept another's certificate.
-    ranks, gathered: for each rank of the rendezvous, its rank in the link and the certificate that it has announced.
+
+    ranks: each rendezvous rank's number in the link.
+    gathered: the certificate that each rendezvous rank has announced, in DER.
     """
     try:
         announced = {rank: (each, subject_in(each)) for rank, each in zip(ranks, gathered, strict=True)}
@@ -37,7 +39,7 @@ def pin_announced(link: Any, guard: Guard, rendezvous: Rendezvous, ranks: Sequen
 def pin_relayed(link: Any, guard: Guard, rendezvous: Rendezvous, own: bytes, timeout: float) -> None:
     """Exchanges the ranks' certificates over a new link's own connections, and checks and pins them.
 
-    It is used instead of pin_announced() if outsiders can alter the rendezvous.
+    It is used instead of pin_announced() if outsiders can alter the rendezvous. own: this rank's certificate, in DER.
     """
     link.pin({})
     presented = link.certificates()
@@ -46,13 +48,15 @@ def pin_relayed(link: Any, guard: Guard, rendezvous: Rendezvous, own: bytes, tim
         refusal = refusal or f"rank {rendezvous.world_rank(missing[0])}, which has shown no certificate"
     _raise_if_any_refuses(rendezvous, refusal)
     if link.size > MAX_DIRECT:
-        pin_announced(link, guard, rendezvous, range(link.size), _allgather(link, rendezvous, own, timeout))
+        pin_announced(
+            link, guard, rendezvous, range(link.size), _allgather_certificates(link, rendezvous, own, timeout)
+        )
 
 
-def _allgather(link: Any, rendezvous: Rendezvous, own: bytes, timeout: float) -> list[bytes]:
-    """Gathers all certificates by Bruck's algorithm, whose partners are neighbours in the link.
+def _allgather_certificates(link: Any, rendezvous: Rendezvous, own: bytes, timeout: float) -> list[bytes]:
+    """Gathers all certificates by Bruck's algorithm, which pairs only ranks that the TCP link has connected already.
 
-    Before each round, collected[i] holds the certificate of the rank i below this one.
+    Before each round, collected[i] holds the certificate of rank (link.rank - i) % size.
     """
     rank, size, deadline = link.rank, link.size, time.monotonic() + timeout
     collected = [own.hex().encode()]

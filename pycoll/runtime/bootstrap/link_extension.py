@@ -33,9 +33,12 @@ class Extension:
     name: str = ""  # Later groups find the extended link by it.
 
     def agree(self, rendezvous: Rendezvous, offered: Layout | None, all_near: bool) -> Layout | None:
-        """Returns the layout of the extended link, or None if a new link is needed. Collective; members come first.
+        """Agrees on the layout of the extended TCP link and returns it, or None if a new link is needed.
 
-        offered: the layout with which this rank entered its link, if that still suits its settings.
+        Collective over a rendezvous in which the job's current members have lower ranks than the joining processes.
+
+        offered: the layout with which this rank entered its existing link, or None if it has no link or its settings no
+            longer suit that link.
         all_near: all ranks share a loopback interface.
         """
         own = self.link and [offered and [offered.job, offered.is_local], self.link.rank, self.link.size]
@@ -58,7 +61,10 @@ class Extension:
         return self.layout
 
     def abandon(self) -> None:
-        """Undoes a failed admission in a member's link, after the attempt's group has been closed."""
+        """Removes the joining processes from a member's TCP link again, after their attempt to join has failed.
+
+        Call it after the attempt's group has been closed.
+        """
         if not self.layout:
             return
         for rank in self.layout.ranks:

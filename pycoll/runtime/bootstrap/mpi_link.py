@@ -9,10 +9,11 @@ from .rendezvous import Rendezvous
 
 
 def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any | None:
-    """Returns the _mpi.Link of these ranks: the world's, unless the first group has only some of MPI's ranks.
+    """Returns an _mpi.Link that connects these ranks, or None if MPI cannot be used. Collective over the rendezvous.
 
-    None if MPI cannot be loaded, or if the processes do not each have a rank of MPI. Collective over the rendezvous.
-    name: the group's name.
+    It is the link of MPI_COMM_WORLD, unless that link does not exist yet and these are only some of MPI's ranks. The
+    result is None if MPI cannot be loaded, or if the processes do not each have their own MPI rank.
+    name: the group's name, from which the tag for creating its MPI communicator is derived.
     """
     if not launcher.mpi_launcher():
         return None
@@ -44,7 +45,10 @@ def mpi_link(rendezvous: Rendezvous, settings: Settings, name: str = "") -> Any 
 
 
 def _has_one_rank_per_task(rendezvous: Rendezvous, settings: Settings) -> bool:
-    """Whether a nested launcher has started exactly one of these ranks per task of one MPI job, and all can use MPI."""
+    """Whether each task of one MPI job has exactly one of these ranks, and all ranks can use MPI. Collective.
+
+    It is for ranks that a nested launcher started, such as torchrun under mpirun.
+    """
     is_wanted = settings.transport == "mpi" or launcher.is_mpi_running()
     if rendezvous.size != launcher.mpi_size() or (rendezvous.size == 1 and not is_wanted):
         return False

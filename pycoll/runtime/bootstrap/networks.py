@@ -37,19 +37,27 @@ class Announcement(NamedTuple):
 
 
 def announce(settings: Settings, names: Sequence[str], hosts: Sequence[str], external: Sequence[str]) -> Announcement:
-    """Returns this rank's announcement. names: the rendezvous's host names, as in Rendezvous.hosts."""
+    """Returns the addresses that this rank announces to the other ranks.
+
+    names: the rendezvous's host names, as in Rendezvous.hosts.
+    hosts: the addresses at which this rank listens.
+    external: its addresses from PYCOLL_ADDRESS.
+    """
     interfaces = settings.interface.split(",") if settings.interface else settings.interfaces
     routes = _routes_to(names, settings)
     return Announcement(hosts, len(interfaces), external, list(routes), list(dict.fromkeys(routes.values())))
 
 
 def named_hosts(own: Announcement, peers: Mapping[int, Announcement], first: Collection[int]) -> dict[int, list[str]]:
-    """Returns the addresses to try first for each peer: those on the job's network, apart from its external ones.
+    """Returns, for each peer, its addresses on the job's network, which are to be tried first.
 
-    If a peer has neither such an address nor an external one, any of its addresses may be used.
+    A peer's external addresses (PYCOLL_ADDRESS) are not included. If a peer has neither kind, any of its addresses may
+    be used.
 
-    peers: the announcements of the ranks on other hosts. first: the ranks on rank 0's host. A rendezvous address that
-    no rank has is assumed to be forwarded to that host, as a cloud's public address is.
+    own: this rank's announcement.
+    peers: the announcements of the ranks on other hosts, by rank.
+    first: the ranks on rank 0's host. A rendezvous address that no rank has is assumed to be forwarded to that host, as
+        a cloud's public address is.
     """
     known = {*own.hosts, *(host for peer in peers.values() for host in (*peer.hosts, *peer.external))}
     forwarded, source = [host for host in own.targets if host not in known], cache(source_for)
@@ -110,9 +118,10 @@ def _routes_to(names: Sequence[str], settings: Settings) -> dict[str, str]:
 
 
 def _foreign_targets(rank: Announcement) -> list[str]:
-    """Returns the rendezvous addresses that the rank does not have itself.
+    """Returns the addresses by which a rank reaches the rendezvous, except those that its own host has.
 
-    A host's own name may resolve to all its addresses, and other hosts have some of those too, such as Docker's.
+    A host's own name may resolve to all its addresses, and some of those exist on other hosts too, such as the address
+    of Docker's bridge.
     """
     return [host for host in rank.targets if host not in rank.hosts]
 

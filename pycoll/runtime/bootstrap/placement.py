@@ -13,10 +13,11 @@ from .rendezvous import DEGREE
 
 
 class Offer(NamedTuple):
-    """A rank's offer to accept children.
+    """A rank's offer to accept children in the rendezvous tree.
 
-    address: of its listener, or "" if it has none. token: identifies that listener. is_public: other nodes may connect
-    to it.
+    address: the address of the rank's listener, or "" if it has none.
+    token: a random string that identifies the listener.
+    is_public: ranks of other nodes can connect to the listener.
     """
 
     node: str
@@ -38,9 +39,9 @@ class Parent(NamedTuple):
 
 
 class Placement:
-    """Rank 0's record of the free positions in the tree.
+    """Rank 0's record of the free positions in the rendezvous tree. node: the id of rank 0's node.
 
-    node: rank 0's own. Ranks that may belong to another job get a separate tree, which can be dismissed as a whole.
+    Ranks that may belong to another job get a separate tree, which can be dismissed as a whole.
     """
 
     def __init__(self, node: str) -> None:
@@ -53,7 +54,10 @@ class Placement:
             self._free_positions[key] += [None] * DEGREE
 
     def place(self, connection: Connection, offer: Offer, is_sure: bool) -> Parent | None:
-        """Assigns the rank a parent and returns it, or None if the rank stays with rank 0."""
+        """Assigns a newly arrived rank a parent and returns it, or None if the rank stays connected to rank 0.
+
+        is_sure: the rank certainly belongs to this job.
+        """
         near, far = self._free_positions[is_sure, offer.node], self._free_positions[is_sure, ""]
         is_first, positions = not near, near or far
         parent = positions.popleft() if positions else None

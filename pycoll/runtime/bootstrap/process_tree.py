@@ -7,7 +7,7 @@ from pathlib import Path
 
 # Kernel functions in which a parent waits for its children to exit or to write. One that runs, or sleeps on a timer,
 # may be about to start the ranks of a second job.
-_WAITING = re.compile("do_wait|sigsuspend|pipe_read|do_sys_poll|do_poll")
+_KERNEL_WAIT_FUNCTIONS = re.compile("do_wait|sigsuspend|pipe_read|do_sys_poll|do_poll")
 
 
 def pid_namespace() -> str:
@@ -41,14 +41,15 @@ def _parents() -> dict[int, int]:
 
 
 def _launched_by(root: int, pids: set[int], parents: dict[int, int]) -> set[int]:
-    """Returns those of `pids` in the subtree of `root`.
+    """Returns the members of `pids` that are the process `root` or its descendants. parents: each process's parent.
 
-    The result is empty if the subtree has any other process, except ones that are waiting for their children.
+    The result is empty if the process tree under `root` has any other process that is not just waiting for its
+    children. Below a member of `pids`, only direct children are looked at, and other processes are allowed.
     """
     children = {child for child, parent in parents.items() if parent == root}
     if root in pids:
         return {root} | (children & pids)
-    if not _WAITING.search(Path(f"/proc/{root}/wchan").read_text()):
+    if not _KERNEL_WAIT_FUNCTIONS.search(Path(f"/proc/{root}/wchan").read_text()):
         return set()
     found = [_launched_by(child, pids, parents) for child in children]
     return set().union(*found) if all(found) else set()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ...errors import TransportError
 
-_MARK = b">"
+_REDIRECT_MARK = b">"
 
 
 def program() -> str:
@@ -17,27 +17,28 @@ def program() -> str:
 
 @dataclass(frozen=True)
 class Directions:
-    """A redirect to a running job.
+    """A running job's reply to a rank that connects to its rendezvous address: where to join, and which ranks it lacks.
 
-    addresses: of the members' join servers. vacancies: the program() of each missing rank, or "" if it is unknown.
+    addresses: the addresses at which the job's members accept requests to join.
+    vacancies: for each missing rank, the hash of its command line from program(), or "" if that is unknown.
     """
 
     addresses: list[str]
     vacancies: dict[int, str]
 
     def pack(self) -> bytes:
-        return _MARK + json.dumps([self.addresses, list(self.vacancies.items())]).encode()
+        return _REDIRECT_MARK + json.dumps([self.addresses, list(self.vacancies.items())]).encode()
 
     @staticmethod
     def unpack(message: bytes) -> Directions | None:
         """Returns the redirect in a message, or None if the message is something else."""
-        if not message.startswith(_MARK):
+        if not message.startswith(_REDIRECT_MARK):
             return None
-        addresses, vacancies = json.loads(message.removeprefix(_MARK))
+        addresses, vacancies = json.loads(message.removeprefix(_REDIRECT_MARK))
         return Directions(addresses, dict(vacancies))
 
     def are_for(self, rank: int) -> bool:
-        """Whether the running job is missing `rank`, whose command line was this process's or is unknown."""
+        """Whether the running job lacks `rank`, and that rank's command line equals this process's or is unknown."""
         return self.vacancies.get(rank) in ("", program())
 
 

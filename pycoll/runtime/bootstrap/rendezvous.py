@@ -29,13 +29,14 @@ class Rendezvous(Protocol):
         ...
 
     def world_rank(self, rank: int) -> int:
-        """Returns the number by which error and log messages name a rank."""
+        """Returns the number by which errors and logs name a rank of this rendezvous: its world rank, if known."""
         return rank
 
     def series(self) -> AbstractContextManager[None]:
         """Returns a context manager for consecutive allgathers between which no rank exits.
 
-        The synchronization that makes it safe to exit then runs only once, at the end.
+        A rank that hosts the rendezvous must not exit before all ranks have read an allgather's result. Inside the
+        block it need not wait for that after each allgather, but only once, at the end.
         """
         return nullcontext()
 
@@ -62,7 +63,7 @@ class MpiRendezvous(Rendezvous):
 
 
 class TorchRendezvous(Rendezvous):
-    """A rendezvous over the collectives of torch.distributed's default group. These load pickles."""
+    """A rendezvous over all_gather_object() of torch.distributed's default group, which unpickles what it receives."""
 
     def __init__(self, dist: Any) -> None:
         self.rank, self.size = dist.get_rank(), dist.get_world_size()
@@ -75,9 +76,10 @@ class TorchRendezvous(Rendezvous):
 
 
 class GroupRendezvous(Rendezvous):
-    """A rendezvous of some ranks of an existing communicator.
+    """A rendezvous of some ranks (`members`) of an existing communicator (`parent`).
 
-    All of the communicator's ranks must take part in the same rounds, each in its own subgroup.
+    Each allgather runs over the whole parent, so all its ranks must call allgather() together, each for its own
+    subgroup.
     """
 
     def __init__(self, parent: Any, members: Sequence[int]) -> None:
@@ -124,9 +126,10 @@ def allgather_bytes(comm: Any, data: bytes) -> list[bytes]:
 
 
 def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[list[Any], list[Any]]:
-    """Gathers two JSON values from every rank, and returns the list of each. Collective.
+    """Gathers two JSON values from every rank, and returns all `common` values and all `own` values. Collective.
 
-    common: the value that is equal on many ranks. It is parsed once, and they get the same object.
+    common: a value that is equal on many ranks. Equal values are parsed once, and share one object in the result.
+    own: a value that differs from rank to rank.
     """
     gathered = rendezvous.allgather(f"{json.dumps(common)}\n{json.dumps(own)}".encode())
     lines = b"\n".join(gathered).split(b"\n")
@@ -135,7 +138,10 @@ def allgather_records(rendezvous: Rendezvous, common: Any, own: Any) -> tuple[li
 
 
 def listed(ranks: Iterable[int]) -> str:
-    """Formats ranks for a message. Many are shown as ranges, such as "5 to 90, 93", and cut off after MAX_DIRECT."""
+    """Formats ranks for a message.
+
+    More than MAX_DIRECT ranks are shown as ranges, such as "5 to 90, 93", and at most MAX_DIRECT ranges are shown.
+    """
     ranks = sorted(ranks)
     if len(ranks) <= MAX_DIRECT:
         return ", ".join(map(str, ranks))

@@ -59,7 +59,10 @@ class Roster:
         return part.inside_site() if any(self.site_of()) and not any(part.site_of()) else part
 
     def inside_site(self) -> Roster:
-        """Returns a copy for ranks that all lie in one site, whose own link speed is still to be measured."""
+        """Returns a copy for ranks that all lie in one site of a job that has several.
+
+        The speed between the sites becomes `outer_speed`, and `speed` is None until it is measured inside the site.
+        """
         return replace(self, speed=None, outer_speed=self.speed)
 
     @cached_property
@@ -103,7 +106,10 @@ class Roster:
         return len(self._ranks_by_node) < len(self.peers)
 
     def transport(self, wanted: str) -> str:
-        """Returns the transport between the ranks: "mpi", "tcp", or "shm" if they need no network."""
+        """Returns the transport between the ranks: "mpi", "tcp", or "shm" if they need no network.
+
+        wanted: the user's setting, which may be "auto". Raises TransportError if these ranks cannot use that transport.
+        """
         nodes = self._ranks_by_node
         if len(nodes) > 1 and wanted == "shm":
             raise TransportError(

@@ -13,8 +13,9 @@ from ...errors import Error, TransportError
 class SharedSegment:
     """Sets up a shared-memory segment of `nbytes` bytes, which rank `leader` creates and its node's other ranks open.
 
-    All ranks of `allgather` call offer(), then open(). If one rank fails, open() raises on all. shares_memory: whether
-    any of these ranks has a leader other than itself. If not, open() does not communicate.
+    All ranks of `allgather` call offer(), then open(). If one rank fails, open() raises on all.
+
+    shares_memory: whether any of these ranks has a leader other than itself. If not, open() does not communicate.
     """
 
     def __init__(
@@ -41,9 +42,9 @@ class SharedSegment:
             self._error = str(failure)
 
     def offer(self, note: Any = None) -> list[Any]:
-        """Creates the segment on each leader and opens it on the other ranks.
+        """Creates the segment on each leader and opens it on the other ranks. Collective.
 
-        Returns every rank's note, which is any JSON value.
+        note: any JSON value to send along in the same allgather. Returns the notes of all ranks.
         """
         location = None
         if self._rank == self._leader:
@@ -55,13 +56,14 @@ class SharedSegment:
         if self._rank != self._leader and locations[self._leader]:
             pid, fd = locations[self._leader]
             with self.collecting_errors():
-                self._segment = _open_own(pid, fd, self._nbytes)
+                self._segment = _open_same_user_segment(pid, fd, self._nbytes)
         return notes
 
     def open(self, leave: Callable[[Any], object] | None = None) -> Any:
-        """Returns the segment once all ranks have theirs.
+        """Returns the segment once all ranks have mapped theirs. Raises TransportError on all ranks if one could not.
 
-        leave: called with the segment if the allgather fails on this rank, since it may have succeeded on other ranks.
+        leave: called with the segment if the allgather fails on this rank. The allgather may have succeeded on other
+            ranks, which must be told that this rank has left.
         """
         try:
             if self._shares_memory:
@@ -77,10 +79,11 @@ class SharedSegment:
         return self._segment
 
 
-def _open_own(pid: int, fd: int, nbytes: int) -> Any:
+def _open_same_user_segment(pid: int, fd: int, nbytes: int) -> Any:
     """Opens another process's segment, and raises TransportError unless it belongs to this user.
 
-    Root can open anybody's segment, and anybody can write a false location to a store.
+    The check is needed because root can open anybody's segment, and anybody can write a false pid and descriptor to the
+    rendezvous store.
     """
     segment = _core.Segment.open(pid, fd, nbytes)
     if (owner := os.fstat(segment.fd).st_uid) != os.geteuid():

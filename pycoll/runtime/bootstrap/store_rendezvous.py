@@ -1,15 +1,16 @@
 """A rendezvous through a torch.distributed store.
 
 A store may outlive the ranks that wrote to it: torchrun keeps one through all its restarts, a program may destroy a
-group and make it again, a file stays after a crash. So its keys may be stale. Rank 0 picks a random session name,
-which prefixes all later keys, and each other rank learns it from an answer that only it can have asked for:
+group and make it again, a file stays after a crash. So its keys may be stale. Rank 0 therefore picks a random session
+name, which prefixes all later keys. Each other rank asks for that name with a new random nonce:
 
-    rank r   hello/r = a name of its own, drawn anew        rank 0   answer/NAME = the session
+    rank r sets   hello/r = NONCE        rank 0 sets   answer/NONCE = the session name
 
-A dead rank's hello is answered too, which is harmless, since its successor says hello with another name.
+A dead rank's hello is answered too, which is harmless, since the rank's successor uses another nonce.
 
-More than 16 ranks form a tree. A parent answers its children, and writes their bytes with its own. Rank 0 writes those
-of all under one key, so a rank reads a few keys in a round, however many ranks there are.
+More than 16 ranks form a tree. A parent answers its children's hellos, and writes their data together with its own.
+Rank 0 writes the data of all ranks under one key, so a rank reads only a few keys per round, however many ranks there
+are.
 """
 
 import math
@@ -38,10 +39,11 @@ _EXIT_DELAY = 0.3  # seconds for the others to learn who is late, before the sto
 
 
 class StoreRendezvous(Rendezvous):
-    """A rendezvous of ranks that share a store.
+    """A rendezvous of ranks that share a torch.distributed store.
 
-    world_ranks: their numbers in messages; by default those in the group. check_peers: called periodically while this
-    rank waits, and raises to abort the wait. session: an unused session name that all ranks know already.
+    world_ranks: the numbers by which errors and logs name the ranks; by default their ranks in this rendezvous.
+    check_peers: called periodically while this rank waits, and raises to abort the wait.
+    session: an unused key prefix that all ranks know already, or "" to agree on one in the first allgather.
     """
 
     def __init__(
@@ -55,13 +57,13 @@ class StoreRendezvous(Rendezvous):
         session: str = "",
     ) -> None:
         self.rank, self.size = rank, size
-        self.hosts = [inner.host] if type(inner := _innermost(store)).__name__ == "TCPStore" else []
+        self.hosts = [inner.host] if type(inner := _innermost_store(store)).__name__ == "TCPStore" else []
         self._store, self._timeout, self._round = store, timeout, 0
         self._world_ranks, self._check_abort = world_ranks or range(size), check_peers
         self._session, self._announces_session = session, not session
-        # _unread is the prefix of the keys that acknowledge the last round, while rank 0 has yet to see them.
-        self._in_series, self._unread = False, ""
-        self._answered: dict[int, bytes] = {}  # each child's last hello that was answered
+        # _pending_ack_prefix starts the keys that acknowledge the last round, while rank 0 has yet to see them.
+        self._in_series, self._pending_ack_prefix = False, ""
+        self._answered_hellos: dict[int, bytes] = {}  # each child's last hello that was answered
         self._degree = size if size <= MAX_DIRECT else DEGREE
         self._longest_pause = max(_POLL_INTERVALS[1], size / _POLLS_PER_SECOND)
 
@@ -74,12 +76,14 @@ class StoreRendezvous(Rendezvous):
         return self._session
 
     def allgather(self, data: bytes) -> list[bytes]:
-        self._unread = ""  # A rank that enters this round has read the last one.
-        with self._store_errors():
+        self._pending_ack_prefix = ""  # A rank that enters this round has read the last one.
+        with self._translating_store_errors():
             if not self._session:
                 self._session = self._open_session()
             prefix = f"{self._session}/{self._round}"
-            gathered = self._gather_few(prefix, data) if self.size <= MAX_DIRECT else self._gather_by_tree(prefix, data)
+            gathered = (
+                self._gather_directly(prefix, data) if self.size <= MAX_DIRECT else self._gather_by_tree(prefix, data)
+            )
             if not self._in_series:
                 self._await_readers()
         self._round, self._announces_session = self._round + 1, False
@@ -96,11 +100,11 @@ class StoreRendezvous(Rendezvous):
             raise
         finally:
             self._in_series = False
-        with self._store_errors():
+        with self._translating_store_errors():
             self._await_readers()
 
     @contextmanager
-    def _store_errors(self) -> Iterator[None]:
+    def _translating_store_errors(self) -> Iterator[None]:
         try:
             yield
         except Error:
@@ -111,7 +115,7 @@ class StoreRendezvous(Rendezvous):
                 f"init: rank {self._own_world_rank} of {self.size}: the store failed in round {self._round}: {reason}"
             ) from None
 
-    def _gather_few(self, prefix: str, data: bytes) -> list[bytes]:
+    def _gather_directly(self, prefix: str, data: bytes) -> list[bytes]:
         store, others = self._store, [f"{prefix}/{rank}" for rank in range(self.size) if rank != self.rank]
         if not others:
             return [data]
@@ -119,12 +123,12 @@ class StoreRendezvous(Rendezvous):
         self._wait(others, lambda: self._missing_ranks(prefix), answer=self._announces_session)
         gathered = [bytes(store.get(key)) for key in others]
         gathered.insert(self.rank, data)
-        self._unread = f"{prefix}/read"
+        self._pending_ack_prefix = f"{prefix}/read"
         return gathered
 
     def _await_readers(self) -> None:
         """Makes rank 0 wait until all ranks have read the last round, since it may host the store and exit next."""
-        folder, self._unread = self._unread, ""
+        folder, self._pending_ack_prefix = self._pending_ack_prefix, ""
         if folder and self.rank:
             self._store.set(f"{folder}/{self.rank}", b"")
         elif folder:
@@ -188,7 +192,7 @@ class StoreRendezvous(Rendezvous):
         return self.world_rank(self.rank)
 
     def _open_session(self) -> str:
-        """Returns the session's name, which rank 0 picks and the others get from their parents."""
+        """Returns the session name, which rank 0 picks and every other rank gets from its parent in the tree."""
         note(State.BEGINNING)
         log.info("init: rank %d is waiting for the other ranks", self._own_world_rank)
         nonce = os.urandom(16).hex()
@@ -205,18 +209,21 @@ class StoreRendezvous(Rendezvous):
                 continue
             hello = bytes(self._store.get(f"hello/{rank}"))
             # A new hello from a rank that is already in this session is meant for the next group.
-            if hello != self._answered.get(rank) and not self._store.check([f"{self._session}/0/{rank}"]):
+            if hello != self._answered_hellos.get(rank) and not self._store.check([f"{self._session}/0/{rank}"]):
                 self._store.set(f"answer/{hello.decode()}", self._session)
-                self._answered[rank] = hello
+                self._answered_hellos[rank] = hello
 
     def _wait(self, keys: list[str], find_late: Callable[[], list[int]], answer: bool = False) -> None:
-        """Waits until the keys exist. Warns of late ranks periodically, and raises Timeout at the deadline."""
+        """Waits until the keys exist. Warns of late ranks periodically, and raises Timeout at the deadline.
+
+        find_late: returns the ranks to name as late. answer: meanwhile, send the session name to children that ask.
+        """
         begin = time.monotonic()
         warning = begin + _WARNING_INTERVAL if self.size <= MAX_DIRECT or self.rank <= DEGREE else math.inf
         pause = _POLL_INTERVALS[0]
         while not self._store.check(keys):
             now = time.monotonic()
-            if answer and (now - begin > _SHORT_WAIT or len(self._answered) < len(self._children(self.rank))):
+            if answer and (now - begin > _SHORT_WAIT or len(self._answered_hellos) < len(self._children(self.rank))):
                 self._answer_hellos()
             if now - begin > _SHORT_WAIT:
                 if self._check_abort:
@@ -249,12 +256,12 @@ class BlockingStoreRendezvous(StoreRendezvous):
     """
 
     def allgather(self, data: bytes) -> list[bytes]:
-        with self._store_errors():
+        with self._translating_store_errors():
             self._session = self._session or self._open_session()
             prefix = f"{self._session}/{self._round}"
             self._store.set(f"{prefix}/{self.rank}", data)
             gathered = [self._get(f"{prefix}/{rank}") for rank in range(self.size)]
-            self._unread = f"{prefix}/read"
+            self._pending_ack_prefix = f"{prefix}/read"
             if not self._in_series:
                 self._await_readers()
         self._round += 1
@@ -279,22 +286,22 @@ class BlockingStoreRendezvous(StoreRendezvous):
         if self.rank:
             self._store.set(f"greeting/{self.rank}", nonce)
             while not (reply := self._get(f"reply/{self.rank}").decode()).startswith(nonce):
-                self._pause(end, 0)
+                self._sleep_or_time_out(end, 0)
             self._store.set(f"greeting/{self.rank}", session := reply.removeprefix(nonce))
             return session
         for rank in range(1, self.size):
             while (greeting := self._get(f"greeting/{rank}").decode()) != nonce:
                 self._store.set(f"reply/{rank}", greeting + nonce)
-                self._pause(end, rank)
+                self._sleep_or_time_out(end, rank)
         return nonce
 
-    def _pause(self, end: float, awaited: int) -> None:
+    def _sleep_or_time_out(self, end: float, awaited: int) -> None:
         if time.monotonic() > end:
             self._give_up(str(self.world_rank(awaited)))
         time.sleep(_SHORT_WAIT)
 
 
-def _innermost(store: Any) -> Any:
+def _innermost_store(store: Any) -> Any:
     while hasattr(store, "underlying_store"):
         store = store.underlying_store
     return store
@@ -302,7 +309,11 @@ def _innermost(store: Any) -> Any:
 
 def rendezvous_for(store: Any) -> type[StoreRendezvous]:
     """Returns the rendezvous class that can work with a torch store."""
-    if type(_innermost(store)).__name__ in ("TCPStore", "FileStore", "HashStore"):  # Asking would cost a round trip.
+    if type(_innermost_store(store)).__name__ in (
+        "TCPStore",
+        "FileStore",
+        "HashStore",
+    ):  # Asking would cost a round trip.
         return StoreRendezvous
     try:
         store.check(["check"])

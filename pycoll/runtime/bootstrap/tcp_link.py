@@ -27,9 +27,9 @@ from .rendezvous import MAX_DIRECT, Rendezvous, allgather_records
 
 _LOOPBACK = "127.0.0.1"
 # A round trip between these two bounds, in seconds, is measured again up to this many times.
-_PINGS, _SHORT_TRIP, _LONG_TRIP = 4, 200e-6, 0.03
+_MOST_PINGS, _SHORT_TRIP, _LONG_TRIP = 4, 200e-6, 0.03
 # init() gives up on a pair without a connection after this many rounds of this many seconds.
-_ROUNDS, _ROUND_SECONDS = 3, 4.0
+_CONNECT_ROUNDS, _CONNECT_ROUND_SECONDS = 3, 4.0
 _MANY_RANKS = 128  # Above this many ranks, a round is longer in proportion, since they may share a few cores.
 _MANY_TLS_RANKS = 32  # It is lower with TLS, whose handshakes take milliseconds of CPU time.
 # descriptors for each possible peer, and for unknown clients and the program
@@ -64,7 +64,7 @@ _endpoints: weakref.WeakKeyDictionary[Any, _Endpoint] = weakref.WeakKeyDictionar
 
 
 def known_links(key: Key) -> dict[str, Any]:
-    """Returns this process's TCP links that are secure enough for the key, by name.
+    """Returns this process's TCP links, by name, that are encrypted and authenticated as far as `key` requires.
 
     A caller that advertises them to other ranks must hold on to the result, since another thread may close a link's
     last group, which would free the link.
@@ -90,10 +90,10 @@ def own_host(link: Any | None, settings: Settings) -> str:
 def join(
     rendezvous: Rendezvous, settings: Settings, processes: Processes, job: str, extension: Extension | None = None
 ) -> Any:
-    """Returns a link that connects a group's ranks, reusing or extending an existing one if possible. Collective.
+    """Returns a TCP link that connects a group's ranks, reusing or extending an existing one if possible. Collective.
 
-    job: 32 hexadecimal digits, the same on all ranks, which name the link where they have none in common.
-    extension: given on all ranks of an admission.
+    job: 32 hexadecimal digits, the same on all ranks, which name the link if it is new or extended.
+    extension: given on all ranks when new ranks join a running job.
     """
     known, spaces, pids = processes
     common = next((each for each in known[0] if all(each in theirs for theirs in known)), None)
@@ -115,9 +115,9 @@ def join(
 
 
 def keep(link: Any | None, extension: Extension) -> None:
-    """Commits the link after a successful admission.
+    """Makes the TCP link permanent once new ranks have joined the job, so that closing it waits for unsent data.
 
-    An extended link gets a new name, since former members do not know the newcomers.
+    An extended link gets a new name, since former members, which still know the old name, do not know the new ranks.
     """
     if link:
         link.lingers = True
@@ -136,30 +136,36 @@ def _uses_tls(key: Key, layout: Layout) -> bool:
     return bool(key.guard) or (key.encrypts and not layout.is_local)
 
 
-def _key(key: Key, layout: Layout) -> bytes:
+def _derive_link_key(key: Key, layout: Layout) -> bytes:
     """Derives the link's key from the job's key.
 
-    With TLS it uses the stretched secret (Key.shared_key()) instead of the raw one, and with certificates no secret.
+    With pre-shared-key TLS it uses the stretched secret (Key.shared_key()), without TLS the raw secret, and with
+    certificates no secret.
     """
     secret = b"" if key.guard else key.shared_key() if _uses_tls(key, layout) else os.fsencode(key.secret)
     return hmac.digest(secret, b"pycoll link " + bytes.fromhex(layout.job), "sha256")
 
 
-def _key_check(key: Key, layout: Layout) -> str:
+def _link_key_hash(key: Key, layout: Layout) -> str:
     """Returns a short hash of the link's key, which ranks compare to check that they will accept each other.
 
     The ranks of a secure job have compared their CAs already.
     """
-    return hmac.digest(_key(key, layout), b"pycoll key check", "sha256")[:8].hex()
+    return hmac.digest(_derive_link_key(key, layout), b"pycoll key check", "sha256")[:8].hex()
 
 
 def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
-    """Returns a new listening link in which this process has that rank, with no connections yet."""
+    """Returns a new _core.TcpLink that listens but has no connections yet.
+
+    rank: this process's number in the link. space: its network_namespace().
+    """
     hosts, rails, bound = _addresses(settings)  # This also validates the interface names when they are not needed.
     if layout.is_local or settings.ports:
         hosts, rails, bound = [_LOOPBACK], [], [_LOOPBACK]
     tls = settings.key.tls_context() if _uses_tls(settings.key, layout) else None
-    link = _core.TcpLink(_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls)
+    link = _core.TcpLink(
+        _derive_link_key(settings.key, layout), rank, layout.size, limits_of(settings, "tcp"), bound or [""], tls
+    )
     link.lingers = not settings.tentative
     unbound = [host for host in _core.own_hosts("") if host not in bound] if bound else []
     sites, ports = [[socket.gethostname(), hosts, rails, unbound]] * 2, [link.port, "", link.port, "", 0]
@@ -175,14 +181,15 @@ def _listen(settings: Settings, layout: Layout, rank: int, space: str) -> Any:
 def _gather_addresses(
     rendezvous: Rendezvous, settings: Settings, spaces: list[str], layout: Layout, link: Any
 ) -> tuple[Any, list[Any], Sequence[str]]:
-    """Grows the link, or makes one if it is None. Collective.
+    """Creates the TCP link, or grows `link` to the layout's size, and exchanges the ranks' addresses. Collective.
 
-    Returns the link, the addresses of its ranks, and the interfaces across which this rank stripes its data.
-    An error on one rank, such as a missing interface, is raised on all.
+    Returns the link, the addresses of its ranks, and the interfaces across which this rank stripes its data. An error
+    on one rank, such as a missing interface, is raised on all.
+    spaces: each rank's network_namespace().
     """
     space, failure, check, announced = spaces[rendezvous.rank], ["", ""], "", networks.Announcement()
     try:
-        check = _key_check(settings.key, layout)
+        check = _link_key_hash(settings.key, layout)
         if rendezvous.size > MAX_DIRECT:
             _check_descriptor_limit(rendezvous.size)
         link = link or _listen(settings, layout, layout.ranks[rendezvous.rank], space)
@@ -219,9 +226,9 @@ def _gather_addresses(
 
 
 def _common_rails(rails: list[list[str]]) -> list[int]:
-    """Returns the indices at which all ranks have an interface address, if there are several.
+    """Returns the positions in the interface list at which every rank has an address, or [] if fewer than two.
 
-    Gloo pairs interfaces in the same way.
+    rails: for each rank, the address of each interface that it lists, or "". Gloo also pairs interfaces by position.
     """
     common = [index for index, hosts in enumerate(zip(*rails, strict=False)) if all(hosts)]
     return common if len(common) > 1 else []
@@ -257,7 +264,7 @@ def _time_idle_link(link: Any) -> None:
 
     The first measurements queued behind the rendezvous's traffic, which overstates the latency of a slow link.
     """
-    for _ in range(_PINGS):
+    for _ in range(_MOST_PINGS):
         if not _SHORT_TRIP < (trip := link.round_trip) < _LONG_TRIP:
             return
         link.ping()
@@ -265,12 +272,15 @@ def _time_idle_link(link: Any) -> None:
 
 
 def make_room(size: int) -> None:
-    """Raises the soft descriptor limit so that this rank can connect to all `size` ranks."""
+    """Increases the soft limit on file descriptors, so that this rank can connect to all `size` ranks."""
     allow_descriptors(_DESCRIPTORS_PER_PEER * size + _SPARE_DESCRIPTORS)
 
 
 def _check_descriptor_limit(size: int) -> None:
-    """Raises TransportError if the hard limit is too low for the connections that a rank cannot do without."""
+    """Raises TransportError if the hard limit on file descriptors is too low for a rank's essential connections.
+
+    It first lifts the soft limit as far as a job of `size` ranks may need.
+    """
     make_room(size)
     if lacking := allow_descriptors(_DESCRIPTORS_PER_DISTANCE * (size - 1).bit_length()):
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
@@ -283,19 +293,21 @@ def _check_descriptor_limit(size: int) -> None:
 def _await_joined(
     link: Any, rendezvous: Rendezvous, ranks: Sequence[int], hosts: list[str], settings: Settings
 ) -> None:
-    """Waits until every rank is connected to its neighbours.
+    """Waits until every rank is connected to its neighbours in the TCP link. Collective.
 
-    Collective. Raises TransportError on all ranks if two cannot reach each other in either direction. The ranks
-    synchronize over the rendezvous after each round of attempts. That waits out a network outage and shows that all
-    ranks are running, so a failure that persists for a few rounds means that the network is misconfigured. ranks: each
-    rendezvous rank's number in the link.
+    Raises TransportError on all ranks if two cannot reach each other in either direction. The ranks synchronize over
+    the rendezvous after each round of attempts. That waits out a network outage and shows that all ranks are running,
+    so a failure that persists for a few rounds means that the network is misconfigured.
+
+    ranks: each rendezvous rank's number in the link.
+    hosts: each rendezvous rank's host name, for the error message.
     """
     message = ""
     many_ranks = _MANY_TLS_RANKS if is_encrypted(link) else _MANY_RANKS
     is_local = _endpoints[link].layout.is_local
-    for attempt in range(_ROUNDS):
+    for attempt in range(_CONNECT_ROUNDS):
         missing = link.await_joined(
-            min(_ROUND_SECONDS * max(1, rendezvous.size / many_ranks), settings.timeout / (_ROUNDS + 1))
+            min(_CONNECT_ROUND_SECONDS * max(1, rendezvous.size / many_ranks), settings.timeout / (_CONNECT_ROUNDS + 1))
         )
         missing = [(ranks.index(rank), trouble) for rank, trouble in missing if rank in ranks]
         reports = rendezvous.allgather(json.dumps(missing).encode() if missing else b"")
@@ -345,15 +357,15 @@ def network_namespace() -> str:
 
 
 def _addresses(settings: Settings) -> tuple[list[str], list[str], list[str]]:
-    """Returns the addresses to announce, those to stripe data across, and those to bind (empty means all)."""
+    """Returns three lists of this host's addresses: to announce, to stripe data across, and to bind (empty: all)."""
     rails = [_core.own_hosts(name)[0] for name in settings.interfaces]
     names = settings.interface or ",".join(settings.interfaces)
     hosts = _core.own_hosts(names)
     bound = list(dict.fromkeys(hosts + rails)) if names else []
-    return hosts, [_rail_of(name) for name in names.split(",")] if settings.spreads else rails, bound
+    return hosts, [_rail_address_of(name) for name in names.split(",")] if settings.spreads else rails, bound
 
 
-def _rail_of(interface: str) -> str:
+def _rail_address_of(interface: str) -> str:
     """Returns the interface's first address, or "" if this host lacks the interface or it is a loopback one."""
     try:
         host = _core.own_hosts(interface)[0]

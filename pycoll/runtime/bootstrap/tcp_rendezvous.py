@@ -61,12 +61,15 @@ def listen_at(
 
 
 class TcpRendezvous(Rendezvous):
-    """The TCP rendezvous of rank `job.rank` among `job.size` ranks. timeout: seconds that a round may take.
+    """The TCP rendezvous of rank `job.rank` among `job.size` ranks.
 
-    key: if its secret is not set, rank 0 generates one for a loopback address, and otherwise uses the per-user key, or
-    no key if the job does not encrypt. Ranks of the same user on rank 0's machine get the key from rank 0. linger: the
-    minimum seconds that rank 0 listens, so that a running job's members on other machines can redirect a restarted rank
-    0. fallbacks: further addresses of rank 0's listener, as in dial().
+    timeout: seconds that a round may take.
+    key: the job's key. If its secret is not set, rank 0 generates one for a loopback address, and otherwise uses the
+        per-user key, or no key if the job does not encrypt. Ranks of the same user on rank 0's machine get the key from
+        rank 0.
+    linger: the minimum seconds that rank 0 listens, so that a running job's members on other machines can redirect a
+        restarted rank 0.
+    fallbacks: further addresses of rank 0's listener, as in dial().
     """
 
     proves_key = True
@@ -81,8 +84,8 @@ class TcpRendezvous(Rendezvous):
         *,
         fallbacks: Sequence[str] = (),
     ) -> None:
-        self.rank, self.size, self.hosts, self._fallbacks = job.rank, job.size, [job.host], fallbacks
-        self._job, self._timeout, self._key, self._linger = (
+        self.rank, self.size, self.hosts, self._fallback_addresses = job.rank, job.size, [job.host], fallbacks
+        self._job, self._timeout, self._key, self._min_listen_seconds = (
             job,
             timeout,
             key or Key(),
@@ -133,7 +136,7 @@ class TcpRendezvous(Rendezvous):
         if self._tree:
             return self._tree.allgather(data)
         try:
-            return self._gather(data) if self._listener else self._gather_from_root(data)
+            return self._gather_at_root(data) if self._listener else self._gather_from_root(data)
         except Error:  # a Timeout is an OSError as well
             raise
         except OSError as error:
@@ -177,7 +180,10 @@ class TcpRendezvous(Rendezvous):
             time.sleep(_BIND_INTERVAL)
 
     def _contact_port_owner(self, key: Key) -> None:
-        """Announces this job to another job's rank 0 that holds the port, and waits until that rendezvous has ended."""
+        """Announces this job to another job's rank 0 that holds the port, and waits until that rendezvous has ended.
+
+        Raises UnderWay if the port belongs to a running job that lacks this rank, or the error that the owner sends.
+        """
         answer = RETRY
         with (
             suppress(OSError, ValueError),
@@ -193,7 +199,7 @@ class TcpRendezvous(Rendezvous):
         elif answer != RETRY:
             raise error_in(answer)
 
-    def _gather(self, data: bytes) -> list[bytes]:
+    def _gather_at_root(self, data: bytes) -> list[bytes]:
         assert self._listener
         bodies: dict[Connection, bytes] = {}
         warning, last_request = self._round_start + _WARNING_INTERVAL, self._round_start
@@ -211,7 +217,7 @@ class TcpRendezvous(Rendezvous):
                 if (self._is_late() or lacks_descriptors) and self._requests.empty() and not self._is_complete(bodies):
                     raise self._timeout_error(bodies)
                 if time.monotonic() > warning:
-                    log.warning("init: rank %d is waiting for rank %s", self.rank, self._missing(bodies))
+                    log.warning("init: rank %d is waiting for rank %s", self.rank, self._describe_missing_ranks(bodies))
                     warning = time.monotonic() + _WARNING_INTERVAL
         except UnderWay as under_way:
             self._fail(under_way, under_way.directions.pack())
@@ -246,13 +252,15 @@ class TcpRendezvous(Rendezvous):
         if not (self._applicants and self._listener.refused_rank) or (self._key.guard and self._key.guard.folder):
             return
         when, why = self._listener.refused_rank
-        if time.monotonic() > max(when, last_request) + _REFUSED_RANK_TIMEOUT and (missing := self._missing(bodies)):
+        if time.monotonic() > max(when, last_request) + _REFUSED_RANK_TIMEOUT and (
+            missing := self._describe_missing_ranks(bodies)
+        ):
             raise TransportError(f"init: rank {missing} did not arrive, and a caller was refused: {why}")
 
     def _is_complete(self, bodies: dict[Connection, bytes]) -> bool:
         if not self._applicants:
             return len(bodies) == self.size - 1
-        lingers = time.monotonic() < self._round_start + min(self._linger, self._timeout / 2)
+        lingers = time.monotonic() < self._round_start + min(self._min_listen_seconds, self._timeout / 2)
         if lingers or not self._requests.empty() or any(map(self._applicants.counts, self._placement.moving)):
             return False
         return self._applicants.are_complete()
@@ -284,9 +292,9 @@ class TcpRendezvous(Rendezvous):
             self._note_placed(connection, has_parent=bool(body))
         elif request == "ended":
             with suppress(ValueError, TypeError, LookupError):
-                self._note_end(self._placement.registered[json.loads(body)[1]])
+                self._handle_disconnect(self._placement.registered[json.loads(body)[1]])
         elif not request and connection not in self._moved:
-            self._note_end(connection)
+            self._handle_disconnect(connection)
 
     def _register(self, connection: Connection, identity: Identity, offer: Offer | None) -> None:
         assert self._applicants
@@ -299,7 +307,7 @@ class TcpRendezvous(Rendezvous):
         send_to([connection], PARENT + parent.pack() if parent else ACKNOWLEDGED)
 
     def _note_placed(self, connection: Connection, has_parent: bool) -> None:
-        """Disconnects a rank that has reached its parent. One that could not stays with rank 0."""
+        """Disconnects a rank that has connected to its parent in the tree. A rank that could not stays with rank 0."""
         assert self._listener
         if has_parent and connection in self._placement.moving:
             self._moved.add(connection)
@@ -307,13 +315,13 @@ class TcpRendezvous(Rendezvous):
             self._last_progress = time.monotonic()
         self._placement.moving.discard(connection)
 
-    def _note_end(self, connection: Connection) -> None:
+    def _handle_disconnect(self, connection: Connection) -> None:
         self._placement.moving.discard(connection)
         is_rank = self._connections.get(connection.rank) is connection
         if is_rank or (self._applicants and self._applicants.remove(connection)):
             raise has_ended(connection.rank)
 
-    def _missing(self, bodies: dict[Connection, bytes]) -> str:
+    def _describe_missing_ranks(self, bodies: dict[Connection, bytes]) -> str:
         ranks = self._applicants.ranks if self._applicants else self._connections
         there = bodies.keys() - self._placement.moving
         return listed(rank for rank in range(self.size) if rank != self.rank and ranks.get(rank) not in there)
@@ -325,7 +333,7 @@ class TcpRendezvous(Rendezvous):
                 f"init: rank {self.rank} cannot accept all {self.size} ranks: Too many open files; its limit is "
                 f"{resource.getrlimit(resource.RLIMIT_NOFILE)[0]} descriptors, wanted a higher `ulimit -Hn`"
             )
-        if missing := self._missing(bodies):
+        if missing := self._describe_missing_ranks(bodies):
             refusal = f"; a connection was refused: {self._listener.refusal}" if self._listener.refusal else ""
             return Timeout(f"init: rank {missing} did not arrive within {self._timeout:g} s{refusal}")
         return Timeout(
@@ -348,7 +356,9 @@ class TcpRendezvous(Rendezvous):
 
     def _dial(self, key: Key, seconds: float, *, once: bool = False) -> Connection:
         caller = self.rank, self.size
-        connection = dial([self._root_address], key, seconds, caller=caller, once=once, fallbacks=self._fallbacks)
+        connection = dial(
+            [self._root_address], key, seconds, caller=caller, once=once, fallbacks=self._fallback_addresses
+        )
         with suppress(OSError):  # The next request finds that out as well.
             # Corking sends this rank's first requests together, so that rank 0 wakes only once.
             if self.size > MAX_DIRECT and not once:

@@ -45,11 +45,11 @@ class Tree:
         self.children: list[Connection] = []
         self._parent_rank, self.token = job.root, secrets.token_hex(16)
         # A caller that has not confirmed with its token may have given up on this rank, and stayed with rank 0.
-        self._unconfirmed: set[Connection] = set()
-        self._tokens: dict[Connection, str] = {}
-        self._callers: queue.SimpleQueue[Connection] = queue.SimpleQueue()  # The control server's thread fills it.
+        self._unconfirmed_children: set[Connection] = set()
+        self._child_tokens: dict[Connection, str] = {}
+        self._new_children: queue.SimpleQueue[Connection] = queue.SimpleQueue()  # The control server's thread fills it.
         self._listener: Listener | None = None
-        self._wakeup: tuple[socket.socket, ...] = ()  # This socket pair gets a byte for each new child.
+        self._wakeup_sockets: tuple[socket.socket, ...] = ()  # This socket pair gets a byte for each new child.
 
     def close(self) -> None:
         self._stop_listening()
@@ -64,7 +64,7 @@ class Tree:
         It listens behind the shared port, or else at the local address of this rank's connection to rank 0.
         """
         try:
-            self._wakeup = socket.socketpair()
+            self._wakeup_sockets = socket.socketpair()
             host = root.socket.getsockname()[0]
             shared = shared_port(ports) if ports else None
             bound: socket.socket | Inner = shared.inner() if shared else bind(host)
@@ -96,9 +96,9 @@ class Tree:
         return True
 
     def first_answer(self, deadline: float) -> bytes:
-        """Waits for rank 0's answer to the first round and forwards it to the children.
+        """Waits for rank 0's answer to the first round, forwards it to the children, and returns it.
 
-        A rank that exits is only reported to rank 0, since it may belong to another job.
+        If a descendant exits meanwhile, that is reported to rank 0 and not raised, since it may belong to another job.
         """
         try:
             while time.monotonic() < deadline + GRACE:
@@ -113,7 +113,7 @@ class Tree:
             raise
 
     def pass_down(self, answer: bytes, deadline: float) -> bytes:
-        """Stops accepting children, sends them the answer, and returns it."""
+        """Stops accepting new children, sends `answer` to the existing ones, and returns it."""
         self._stop_listening()
         send_to(self.children, answer, max(deadline - time.monotonic(), 1))
         return answer
@@ -122,23 +122,23 @@ class Tree:
         if request != "attach" or not (listener := self._listener):
             raise ValueError("it is not a child of this rank")
         listener.release(caller)
-        self._callers.put(caller)
+        self._new_children.put(caller)
         with suppress(OSError):  # The first round has ended just now.
-            self._wakeup[1].send(b" ", socket.MSG_DONTWAIT)
+            self._wakeup_sockets[1].send(b" ", socket.MSG_DONTWAIT)
         send_to([caller], ACKNOWLEDGED)
 
-    def _adopt_callers(self) -> None:
-        while not self._callers.empty():
-            self.children.append(self._callers.get())
-            self._unconfirmed.add(self.children[-1])
+    def _adopt_new_children(self) -> None:
+        while not self._new_children.empty():
+            self.children.append(self._new_children.get())
+            self._unconfirmed_children.add(self.children[-1])
 
     def _stop_listening(self) -> None:
         if self._listener:
             self._listener.close()
             self._listener = None
-        for end in self._wakeup:
+        for end in self._wakeup_sockets:
             end.close()
-        self._adopt_callers()
+        self._adopt_new_children()
 
     # ---- Later rounds
 
@@ -157,7 +157,10 @@ class Tree:
         return unpack_all(self.pass_down(answer, deadline), self._job.size)
 
     def _gather(self, deadline: float) -> bytes:
-        """Returns the records of all descendants. Meanwhile it reports late ranks to the parent, for rank 0 to name."""
+        """Returns the concatenated records (rank and data) of all descendants in this round.
+
+        While it waits, it reports late ranks to the parent, so that rank 0 can name them in warnings and errors.
+        """
         bodies: dict[Connection, bytes] = {}
         late: dict[Connection, list[int]] = {}  # the late ranks that each child has reported
         interval = min(_REPORT_INTERVAL, self._timeout / 16)
@@ -222,16 +225,19 @@ class Tree:
         return Timeout(f"init: rank {job.root} has not answered rank {job.rank}{via} within {self._timeout:g} s")
 
     def _poll(self, deadline: float) -> Iterator[tuple[Connection, str, bytes]]:
-        """Yields the buffered messages, or else polls once for new ones. The parent's answers have an empty name."""
-        self._adopt_callers()
+        """Yields (connection, request name, body) for the buffered messages, or else polls once for new ones.
+
+        Messages from the parent have an empty name.
+        """
+        self._adopt_new_children()
         has_messages = False
         for connection in self._connections():
-            for message in self._messages(connection, is_readable=False):
+            for message in self._read_messages(connection, is_readable=False):
                 has_messages = True
                 yield message
         if has_messages:
             return
-        poll, wakeup = select.poll(), self._wakeup[0] if self._listener else None
+        poll, wakeup = select.poll(), self._wakeup_sockets[0] if self._listener else None
         for each in filter(None, [wakeup, *(connection.socket for connection in self._connections())]):
             poll.register(each, select.POLLIN)
         readable = {fd for fd, _ in poll.poll(1000 * min(max(deadline - time.monotonic(), 0), 3600))}
@@ -239,9 +245,9 @@ class Tree:
             wakeup.recv(4096)
         for connection in self._connections():
             if connection.socket.fileno() in readable:
-                yield from self._messages(connection, is_readable=True)
+                yield from self._read_messages(connection, is_readable=True)
 
-    def _messages(self, connection: Connection, is_readable: bool) -> Iterator[tuple[Connection, str, bytes]]:
+    def _read_messages(self, connection: Connection, is_readable: bool) -> Iterator[tuple[Connection, str, bytes]]:
         """Yields a connection's complete messages, and the request "ended" if a child has disconnected."""
         try:
             if is_readable or connection.closed:
@@ -249,8 +255,8 @@ class Tree:
             while (message := connection.message()) is not None:
                 name, body = ("", message) if connection is self.parent else connection.parse(message)
                 if name == "placed":
-                    self._unconfirmed.discard(connection)
-                    self._tokens[connection] = body.decode()
+                    self._unconfirmed_children.discard(connection)
+                    self._child_tokens[connection] = body.decode()
                 yield connection, name, body
         except ValueError as error:
             other = self._parent_rank if connection is self.parent else connection.rank
@@ -262,5 +268,5 @@ class Tree:
                 raise has_ended(self._parent_rank) from None
             self.children.remove(connection)
             connection.close()
-            ended = json.dumps([connection.rank, self._tokens.get(connection, "")]).encode()
-            yield connection, "" if connection in self._unconfirmed else "ended", ended
+            ended = json.dumps([connection.rank, self._child_tokens.get(connection, "")]).encode()
+            yield connection, "" if connection in self._unconfirmed_children else "ended", ended

@@ -1,14 +1,16 @@
-"""A connection between two processes that prove to each other that they have the key, without sending it.
+"""A connection between two processes that prove to each other that they have the job's key, without sending it.
 
-    caller  "pycoll", version, rank, size, 16 random bytes, and the HMAC of all that
+The caller (which connects) and the callee (which accepts) send in turn:
+
+    caller  the greeting: "pycoll", version, rank, size, 16 random bytes; and the HMAC of all that
     callee  16 random bytes and the HMAC of the session; zeros if the greeting's HMAC is wrong
     caller  the HMAC of the session
 
-The session is the greeting with the callee's random bytes, so neither proof is good for another connection. A message
+The session is the greeting plus the callee's random bytes, so neither proof is valid for another connection. A message
 is its length, an HMAC and its payload. That HMAC also covers the session, the direction and the message's number.
 
-It is not encrypted, so it is used only within a machine, or if the job does not encrypt. Other connections use
-tls_connection.py.
+The connection is not encrypted, so it is used only within a machine, or if the job does not encrypt. Other connections
+use tls_connection.py.
 """
 
 import hmac
@@ -27,16 +29,16 @@ from .sockets import is_near
 
 _GREETING = struct.Struct("!6sHII16s")
 _MAGIC, _VERSION = b"pycoll", 2
-_ENCRYPTS = 0x100  # This flag in a greeting's version says that the caller will reconnect in TLS if asked.
-_NONCE, _MAC = 16, 32  # bytes
+_WILL_ENCRYPT_FLAG = 0x100  # This flag in a greeting's version says that the caller will reconnect in TLS if asked.
+_NONCE_BYTES, _MAC_BYTES = 16, 32  # bytes
 _HEADER = struct.Struct("!I32s")
 _CALLER, _CALLEE = b"caller", b"callee"
-_PREFIX = _MAGIC + b"->"  # It starts a prefix, in which the name of an inner listener follows.
+_PREFIX_START = _MAGIC + b"->"  # It starts a prefix, in which the name of an inner listener follows.
 HEAD_BYTES = 16  # the length of a prefix, and of a greeting up to and including its size field
-RENDEZVOUS_PREFIX = _PREFIX.ljust(HEAD_BYTES)  # A shared port cannot see in TLS that a caller is a rank.
-_TLS = b"\x16\x03"  # begins a ClientHello
+RENDEZVOUS_PREFIX = _PREFIX_START.ljust(HEAD_BYTES)  # A shared port cannot see in TLS that a caller is a rank.
+_TLS_HELLO_START = b"\x16\x03"  # begins a ClientHello
 #: A secure callee's answer to a plaintext greeting, and a plaintext callee's answer to TLS.
-IS_SECURE, _IS_CLEAR = b"\xff" * (_NONCE + _MAC), b"pycoll in clear"
+IS_SECURE, _PLAINTEXT_ONLY_REPLY = b"\xff" * (_NONCE_BYTES + _MAC_BYTES), b"pycoll in clear"
 
 
 class Refused(ConnectionError):
@@ -48,9 +50,10 @@ class Denied(Refused):
 
 
 class NeedsTls(Denied):
-    """The other end of a plaintext connection requires TLS.
+    """Raised when a connection that began in plaintext must use TLS, as when the other end requires it.
 
-    An end whose key encrypts continues with a TlsConnection. head: the bytes that have been read already.
+    If this end's key has `encrypts` set, it continues with a TlsConnection.
+    head: the bytes that have been read from the socket already.
     """
 
     def __init__(self, head: bytes = b"") -> None:
@@ -63,25 +66,28 @@ def prefix_of(inner: str) -> bytes:
 
     Raises ValueError if the name is not valid.
     """
-    if inner and not (inner.isascii() and inner.isalnum() and len(_PREFIX) + len(inner) <= HEAD_BYTES):
+    if inner and not (inner.isascii() and inner.isalnum() and len(_PREFIX_START) + len(inner) <= HEAD_BYTES):
         raise ValueError(f"{inner!r} is not a valid listener name, wanted up to 8 letters and digits")
-    return (_PREFIX + inner.encode()).ljust(HEAD_BYTES) if inner else b""
+    return (_PREFIX_START + inner.encode()).ljust(HEAD_BYTES) if inner else b""
 
 
 def is_prefix(head: bytes | bytearray) -> bool:
-    return head.startswith(_PREFIX)
+    return head.startswith(_PREFIX_START)
 
 
 def is_tls(head: bytes | bytearray) -> bool:
-    return head.startswith(_TLS)
+    return head.startswith(_TLS_HELLO_START)
 
 
 def inner_named(prefix: bytearray) -> str:
-    return prefix[len(_PREFIX) :].decode("latin-1").rstrip()
+    return prefix[len(_PREFIX_START) :].decode("latin-1").rstrip()
 
 
 def is_rank(head: bytes | bytearray) -> bool:
-    """Whether a caller's first bytes are those of a rank at a rendezvous. Only such callers send a world size."""
+    """Whether a caller's first bytes show that it is a rank connecting to a rendezvous.
+
+    Only such callers send a world size in their greeting, or RENDEZVOUS_PREFIX before TLS.
+    """
     if is_prefix(head) or not head.startswith(_MAGIC):
         return head == RENDEZVOUS_PREFIX
     return _GREETING.unpack(head.ljust(_GREETING.size))[3] > 0
@@ -89,18 +95,18 @@ def is_rank(head: bytes | bytearray) -> bool:
 
 def will_encrypt(head: bytes) -> bool:
     """Whether a greeting's first bytes say that the caller will reconnect in TLS if asked."""
-    return _GREETING.unpack(head.ljust(_GREETING.size))[:2] == (_MAGIC, _VERSION | _ENCRYPTS)
+    return _GREETING.unpack(head.ljust(_GREETING.size))[:2] == (_MAGIC, _VERSION | _WILL_ENCRYPT_FLAG)
 
 
 def may_begin(head: bytes | bytearray) -> bool:
-    """Whether these bytes can be the start of a greeting, a prefix or a TLS handshake."""
-    return any(begin.startswith(head[: len(begin)]) for begin in (_MAGIC, _TLS))
+    """Whether a caller's first bytes can start a plaintext greeting, a prefix_of() a listener, or a TLS handshake."""
+    return any(begin.startswith(head[: len(begin)]) for begin in (_MAGIC, _TLS_HELLO_START))
 
 
 def may_greet(connected: socket.socket) -> bool:
-    """Peeks at a caller's first bytes, and returns False if they rule out a greeting.
+    """Peeks at a caller's first bytes, and returns False if they start neither pycoll's handshake nor TLS.
 
-    It does not block. Raises OSError.
+    It does not block, and returns True if no bytes have arrived yet. Raises OSError.
     """
     try:
         return may_begin(connected.recv(len(_MAGIC), socket.MSG_PEEK | socket.MSG_DONTWAIT))
@@ -123,7 +129,7 @@ class Connection:
         self.claims_rank = False  # at the callee: the caller's first bytes are those of a rank at a rendezvous
         self._own_role, self._peer_role = _CALLEE, _CALLER
         self._secret = key.secret  # A job may draw its key while its ranks are connected.
-        self._session, self._sent, self._received = b"", 0, 0
+        self._session, self._messages_sent, self._messages_received = b"", 0, 0
         self._buffer = bytearray(head)
         self._send_lock = threading.Lock()
         if connected.family != socket.AF_UNIX:
@@ -150,8 +156,8 @@ class Connection:
     def greet(self, rank: int, size: int) -> None:
         self._secret = self.key.secret
         self._own_role, self._peer_role = _CALLER, _CALLEE
-        version = _VERSION | _ENCRYPTS * self.key.encrypts
-        self._session = _GREETING.pack(_MAGIC, version, rank, size, secrets.token_bytes(_NONCE))
+        version = _VERSION | _WILL_ENCRYPT_FLAG * self.key.encrypts
+        self._session = _GREETING.pack(_MAGIC, version, rank, size, secrets.token_bytes(_NONCE_BYTES))
         self.socket.sendall(self._session + self._mac(b"greeting"))
 
     def advance_connect(self) -> bool:
@@ -159,49 +165,49 @@ class Connection:
 
         Returns True once the callee is authenticated and has been sent the caller's proof.
         """
-        if (answer := self._read(_NONCE + _MAC)) is None:
+        if (answer := self._read(_NONCE_BYTES + _MAC_BYTES)) is None:
             return False
         if answer == IS_SECURE:
             raise NeedsTls
         if not any(answer):
             raise Refused(keys_differ())
-        self._session += answer[:_NONCE]
-        self._check_mac(answer[_NONCE:], _CALLEE)
+        self._session += answer[:_NONCE_BYTES]
+        self._check_mac(answer[_NONCE_BYTES:], _CALLEE)
         self.socket.sendall(self._mac(_CALLER))
         return True
 
     @property
     def is_greeted(self) -> bool:
-        """Whether a correctly signed greeting has arrived. It may be a replay, so it does not prove the caller."""
+        """Whether a correctly signed greeting has arrived. It may be a replay, so it authenticates nobody."""
         return self.rank >= 0
 
     def advance_accept(self) -> bool:
         """Advances the callee's handshake. Returns True once the caller is authenticated."""
         if self.is_greeted:
-            if (proof := self._read(_MAC)) is not None:
+            if (proof := self._read(_MAC_BYTES)) is not None:
                 self._check_mac(proof, _CALLER)
             return proof is not None
-        if self._read_head() and (greeting := self._read(_GREETING.size + _MAC)) is not None:
+        if self._read_head() and (greeting := self._read(_GREETING.size + _MAC_BYTES)) is not None:
             if is_tls(greeting) or is_tls(greeting.removeprefix(RENDEZVOUS_PREFIX)):
-                self.socket.sendall(_IS_CLEAR)
+                self.socket.sendall(_PLAINTEXT_ONLY_REPLY)
                 raise Denied("it encrypts, and this job does not; PYCOLL_SECURE must be the same on all ranks")
             self._session = greeting[: _GREETING.size]
             magic, version, rank, size, _ = _GREETING.unpack(self._session)
-            if (magic, version & ~_ENCRYPTS) != (_MAGIC, _VERSION):
+            if (magic, version & ~_WILL_ENCRYPT_FLAG) != (_MAGIC, _VERSION):
                 raise ValueError("it sent no greeting")
             if not hmac.compare_digest(greeting[_GREETING.size :], self._mac(b"greeting")):
-                self.socket.sendall(bytes(_NONCE + _MAC))
+                self.socket.sendall(bytes(_NONCE_BYTES + _MAC_BYTES))
                 raise Refused(f"it says that it is rank {rank}, and {keys_differ()}")
-            self._session += secrets.token_bytes(_NONCE)
-            self.socket.sendall(self._session[-_NONCE:] + self._mac(_CALLEE))
+            self._session += secrets.token_bytes(_NONCE_BYTES)
+            self.socket.sendall(self._session[-_NONCE_BYTES:] + self._mac(_CALLEE))
             self.rank, self.size = rank, size
         return False
 
     def _read_head(self) -> bool:
-        """Reads the first HEAD_BYTES bytes.
+        """Reads toward the caller's first HEAD_BYTES bytes, and raises NeedsTls if the connection must use TLS.
 
-        Raises NeedsTls. Returns True if they were already buffered, in which case nothing was read and the socket is
-        still readable.
+        Returns True if those bytes were already buffered, in which case nothing was read and the socket is still
+        readable.
         """
         if not (was_complete := len(self._buffer) >= HEAD_BYTES):
             self.fill(HEAD_BYTES - len(self._buffer))
@@ -234,8 +240,10 @@ class Connection:
 
     def sign(self, payload: bytes | memoryview) -> bytes:
         """Returns the header, with the length and the HMAC, that must precede `payload` as the next message."""
-        self._sent += 1
-        return _HEADER.pack(len(payload), self._mac(self._own_role, (self._sent - 1).to_bytes(8, "big"), payload))
+        self._messages_sent += 1
+        return _HEADER.pack(
+            len(payload), self._mac(self._own_role, (self._messages_sent - 1).to_bytes(8, "big"), payload)
+        )
 
     def send(self, payload: bytes | memoryview, seconds: float) -> None:
         with self._send_lock:
@@ -252,7 +260,7 @@ class Connection:
         return requests.parse(self.service, message)
 
     def may_wait(self, request: str) -> bool:
-        """Whether a caller with an unanswered request is still connected, and is still allowed to make it."""
+        """Whether the caller may keep waiting for the reply to `request`: it is still connected and authorized."""
         return not self.closed
 
     def fill(self, most: int = 1 << 16) -> None:
@@ -311,5 +319,5 @@ class Connection:
             done += count
 
     def _verify_message(self, mac: bytes, payload: bytes | memoryview) -> None:
-        self._check_mac(mac, self._peer_role, self._received.to_bytes(8, "big"), payload)
-        self._received += 1
+        self._check_mac(mac, self._peer_role, self._messages_received.to_bytes(8, "big"), payload)
+        self._messages_received += 1

@@ -1,6 +1,6 @@
 """Chooses the class of a control connection: plaintext, TLS with a pre-shared key, or TLS with certificates.
 
-A secure job, whose key has a guard, never uses plaintext.
+A secure job (one with certificates, whose Key has a `guard`) never uses plaintext.
 """
 
 import socket
@@ -15,7 +15,9 @@ def connection_over(
 ) -> Connection:
     """Wraps a connected socket in the connection class that the key requires.
 
-    service: given at the callee. head: the bytes already read from the socket. uses_tls: use TLS even without a guard.
+    service: the listener's service in requests.REQUESTS; "" at the end that connects.
+    head: the bytes already read from the socket.
+    uses_tls: use TLS with a pre-shared key if the key has no certificates (`key.guard`).
     """
     kind = TlsConnection if uses_tls else Connection
     if key.guard:

@@ -25,7 +25,7 @@ _RETRY_INTERVAL = 0.02  # seconds between two attempts, for each address that re
 # The ranks of a large job together make at most this many attempts a second, but each waits at most this many seconds.
 _ATTEMPTS_PER_SECOND, _LONGEST_INTERVAL = 1000, 2.0
 _LOOKUP_POLL_INTERVAL = 0.002  # seconds between two checks of pending name lookups
-_KEY_SECONDS = 1.0  # for a process of this machine to tell its key
+_LOCAL_KEY_TIMEOUT = 1.0  # for a process of this machine to tell its key
 
 #: Takes a socket that is connected to a proxy, and returns a socket that leads to the callee. It may block.
 Tunnel = Callable[[socket.socket], socket.socket]
@@ -34,14 +34,19 @@ Tunnel = Callable[[socket.socket], socket.socket]
 class Call:
     """One non-blocking attempt to connect and authenticate.
 
-    It must be registered in a selector, with itself as the data, until advance() returns True. place: the socket
-    address. key: if its secret is not set, a callee on this machine is asked for it, which may block for a second;
-    failing that, the per-user key is used. caller: the rank and world size to send in the greeting. inner: the
-    listener's name, if the port is a shared one. Raises OSError and ValueError.
+    Its socket must be registered in a selector, with data=<this Call>, until advance() returns True.
+
+    place: the socket address to connect to.
+    key: the job's key. If its secret is not set, a callee on this machine is asked for it, which may block for a
+        second; failing that, the per-user key is used.
+    caller: the rank and world size to send in the greeting.
+    inner: the listener's name, if several listeners share the port.
+
+    Raises OSError if the socket cannot be opened, and ValueError if `inner` is not a valid name.
     """
 
     def __init__(self, family: int, place: Any, key: Key, caller: tuple[int, int] = (0, 0), inner: str = "") -> None:
-        self._caller, self._inner, self._prefix = caller, inner, prefix_of(inner)
+        self._rank_and_size, self._inner_listener_name, self._prefix = caller, inner, prefix_of(inner)
         self.tunnel: Tunnel | None = None  # It is set if the address is a proxy's.
         if family != socket.AF_UNIX:
             family, place = shortcut(family, place)
@@ -61,9 +66,10 @@ class Call:
             raise ConnectionRefusedError("no process of this user listens there")
 
     def advance(self, selector: selectors.BaseSelector) -> bool:
-        """Takes the next step when the socket is ready.
+        """Takes the next step of connecting and authenticating, once the selector reports the socket ready.
 
-        Returns True once both ends are authenticated. Raises OSError and ValueError.
+        Returns True once both ends are authenticated. Raises OSError if the connection fails or is refused, and
+        ValueError if the callee's bytes fail authentication.
         """
         connection = self.connection
         if self.events == selectors.EVENT_READ:
@@ -77,10 +83,10 @@ class Call:
             self.connection = connection_over(opened, key)
         uses_tls = bool(key.guard) or self._callee_wants_tls or (key.encrypts and not is_near(opened))
         # The prefix leaves first, so that both ends load OpenSSL and hash the secret at the same time.
-        if prefix := self._prefix or RENDEZVOUS_PREFIX * (uses_tls and self._caller[1] > 0):
+        if prefix := self._prefix or RENDEZVOUS_PREFIX * (uses_tls and self._rank_and_size[1] > 0):
             opened.sendall(prefix)
         self.connection = connection_over(opened, key, uses_tls=uses_tls)
-        self.connection.greet(*self._caller)
+        self.connection.greet(*self._rank_and_size)
         self.awaits_handshake = uses_tls
         self.events = selectors.EVENT_READ
         selector.modify(opened, self.events, selector.get_key(opened).data)
@@ -89,9 +95,9 @@ class Call:
     def _key_for(self, connection: Connection) -> Key:
         if (key := connection.key).kind != "unknown":
             return key
-        if callee_key := _key_of_callee(connection.socket, self._inner):
+        if callee_key := _key_of_callee(connection.socket, self._inner_listener_name):
             return key.with_secret_of(callee_key)
-        is_rank = self._caller[1] > 0  # Ranks that do not encrypt meet without a key.
+        is_rank = self._rank_and_size[1] > 0  # Ranks that do not encrypt meet without a key.
         return key if is_rank and not key.encrypts else key.with_secret_of(user_key())
 
     def _read_handshake(self, selector: selectors.BaseSelector) -> bool:
@@ -117,7 +123,7 @@ def _key_of_callee(connected: socket.socket, inner: str) -> Key | None:
     if not is_near(connected):
         return None
     try:
-        local = call_local(key_socket_of(connected.getpeername()[1], inner), _KEY_SECONDS)
+        local = call_local(key_socket_of(connected.getpeername()[1], inner), _LOCAL_KEY_TIMEOUT)
     except ConnectionRefusedError, BlockingIOError:
         return None
     with local:
@@ -140,19 +146,21 @@ def dial(
     """Connects to the addresses in parallel, and returns the first connection that authenticates.
 
     addresses: each is "host:port" or "key@host:port"; "/name" after the port selects a listener behind a shared port.
-    seconds: the timeout, which asking a local callee for its key may exceed. caller: this process's rank and world
-    size. request: if given, it is sent on each connection, and the first to reply is returned. unless: a connection
-    that aborts the attempt with InterruptedError when it becomes readable. once: do not retry failed attempts. tunnel:
-    opens a tunnel if the address is a proxy's, and must enforce the timeout itself. fallbacks: addresses on other
-    networks, which are tried too if no connection is made at first.
+    seconds: the timeout. Asking a callee on this machine for its key may exceed it.
+    caller: this process's rank and world size.
+    request: if given, this request is sent on each connection, and the first connection that replies is returned.
+    unless: a connection that aborts the attempt with InterruptedError when it becomes readable.
+    once: do not retry failed attempts.
+    tunnel: opens a tunnel if the address is a proxy's, and must enforce the timeout itself.
+    fallbacks: addresses on other networks, which are tried too if no connection is made at first.
 
-    Raises TimeoutError with the last failure's reason, Refused if the only address has another key, Denied, and with
-    `once` any OSError.
+    Raises TimeoutError with the last failure's reason, Refused if the only address has another key, Denied if
+    certificates or security settings rule the connection out, and with `once` any OSError.
     """
     deadline = time.monotonic() + seconds
     fall_back = time.monotonic() + min(_CONNECT_TIMEOUT, seconds / 2) if fallbacks else math.inf
     with selectors.DefaultSelector() as selector:
-        calls = _Attempts(selector, key, caller, request, tunnel)
+        calls = _DialAttempts(selector, key, caller, request, tunnel)
         if unless:
             selector.register(unless.socket, selectors.EVENT_READ)
         try:
@@ -185,8 +193,11 @@ def dial(
 
 
 def resolve(address: str, deadline: float) -> list[str]:
-    """Returns the numeric addresses of "host:port". deadline: a time.monotonic(). Raises OSError and ValueError."""
-    lookup = _Lookup(address)
+    """Returns the numeric IP addresses of "host:port". deadline: a time.monotonic() value.
+
+    Raises OSError if the name is not resolved by then, and ValueError if the port is not a number.
+    """
+    lookup = _NameLookup(address)
     while (found := lookup.found) is None:
         if time.monotonic() > deadline:
             raise TimeoutError(f"the name {lookup.host} was not resolved in time")
@@ -196,8 +207,11 @@ def resolve(address: str, deadline: float) -> list[str]:
     return [place[0] for *_, place in found]
 
 
-class _Lookup:
-    """A name lookup, which runs on a thread because getaddrinfo() takes no deadline. Raises ValueError."""
+class _NameLookup:
+    """A DNS lookup of a dial() address, which runs on a thread because getaddrinfo() takes no deadline.
+
+    Raises ValueError if the address's port is not a number.
+    """
 
     def __init__(self, address: str) -> None:
         self.key, rest = split_address(address)
@@ -218,18 +232,18 @@ class _Lookup:
             self.found = error.with_traceback(None)
 
 
-class _Attempts:
+class _DialAttempts:
     def __init__(
         self, selector: selectors.BaseSelector, key: Key, caller: tuple[int, int], request: str, tunnel: Tunnel | None
     ) -> None:
-        self._selector, self._key, self._caller, self._request = selector, key, caller, request
+        self._selector, self._key, self._rank_and_size, self._request = selector, key, caller, request
         self._tunnel = tunnel
         self.under_way: dict[Call, str] = {}  # with their addresses
-        self.lookups: dict[str, _Lookup] = {}  # by their addresses
+        self.lookups: dict[str, _NameLookup] = {}  # by their addresses
         self._awaiting_reply: set[Call] = set()
         self._has_stalled = False
-        self._no_answer = ConnectionError("no response")
-        self.why: OSError = self._no_answer
+        self._no_answer_error = ConnectionError("no response")
+        self.why: OSError = self._no_answer_error
 
     def is_busy(self) -> bool:
         return bool(self.under_way or self.lookups)
@@ -238,14 +252,14 @@ class _Attempts:
         return any(call.events == selectors.EVENT_READ for call in self.under_way)
 
     def reason(self) -> str:
-        if self.lookups and self.why is self._no_answer:
+        if self.lookups and self.why is self._no_answer_error:
             return f"the name {next(iter(self.lookups.values())).host} was not resolved in time"
         last = self.why.strerror or str(self.why)
         if not self._has_stalled or isinstance(self.why, Refused):
             return last
         # A post-quantum key fills whole packets.
         stall = "no response to the handshake, as when a process is stopped or an MTU is set too high"
-        return stall if self.why is self._no_answer else f"{stall}; another attempt: {last}"
+        return stall if self.why is self._no_answer_error else f"{stall}; another attempt: {last}"
 
     def renew(self, addresses: Sequence[str], *, anew: bool) -> None:
         for call in list(self.under_way) if anew else ():
@@ -257,7 +271,7 @@ class _Attempts:
         others = [address for address in dict.fromkeys(addresses) if address not in called]
         for address in random.SystemRandom().sample(others, min(len(others), _MOST_PARALLEL - len(called))):
             try:
-                self.lookups[address] = _Lookup(address)
+                self.lookups[address] = _NameLookup(address)
             except (ValueError, TransportError) as error:
                 self.why = ConnectionError(str(error))
 
@@ -274,11 +288,11 @@ class _Attempts:
             except (OSError, ValueError, OverflowError) as error:
                 self.why = ConnectionError(str(error))
 
-    def _begin(self, address: str, lookup: _Lookup, found: Sequence[Any]) -> None:
+    def _begin(self, address: str, lookup: _NameLookup, found: Sequence[Any]) -> None:
         key = self._key.with_secret_of(lookup.key) if lookup.key and not self._key.guard else self._key
         for family, _, _, _, place in found:
             try:
-                call = Call(family, place, key, self._caller, lookup.inner)
+                call = Call(family, place, key, self._rank_and_size, lookup.inner)
             except OSError as error:
                 if error.errno == errno.EAFNOSUPPORT:
                     continue
@@ -298,7 +312,7 @@ class _Attempts:
             elif not call.advance(self._selector):
                 return None
             elif self._request:
-                connection.request(self._request, b"", _KEY_SECONDS)
+                connection.request(self._request, b"", _LOCAL_KEY_TIMEOUT)
                 self._awaiting_reply.add(call)
                 return None
         except (OSError, ValueError) as error:

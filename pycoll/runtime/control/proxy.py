@@ -15,7 +15,10 @@ from .proxy_url import DEFAULT_PORTS, HOST, parse_proxy
 
 
 class Dialer:
-    """Dials "host:port", directly only if no proxy is set or NO_PROXY exempts it. Raises InvalidArgument."""
+    """Connects to "host:port" through the environment's proxy, or directly if none is set or NO_PROXY exempts the host.
+
+    Raises InvalidArgument if the proxy's URL is not supported, or the host name is not valid for a proxy.
+    """
 
     def __init__(self, address: str, key: Key) -> None:
         self._address, self._key, self._proxy = address, key, None
@@ -58,8 +61,8 @@ class Dialer:
 def is_exempt(host: str, port: int, no_proxy: str) -> bool:
     """Whether NO_PROXY lists *, the host, a parent domain or its network. An entry with a port exempts only that port.
 
-    urllib knows no networks, and takes "2.3" for a domain above 10.1.2.3. Beyond the forms of curl, this accepts
-    host:port, *.corp.example, 10.*, netmasks, semicolons and * within a list.
+    urllib is not used, since it knows no CIDR networks, and takes "2.3" for a parent domain of 10.1.2.3. Beyond the
+    forms that curl accepts, this accepts host:port, *.corp.example, 10.*, netmasks, semicolons and * within a list.
     """
     for entry in re.findall(r"[^\s,;]+", no_proxy.lower()):
         with_port = re.fullmatch(r"(\[.*\]|[^:]*):(\d+)", entry)

@@ -1,4 +1,8 @@
-"""TLS to an https:// proxy. The core's own TLS needs a descriptor, so a thread relays to a socket pair."""
+"""TLS to an https:// proxy.
+
+The C++ core's end-to-end TLS inside the tunnel needs a file descriptor, so a thread relays between the proxy's TLS
+connection and a socket pair.
+"""
 
 import select
 import socket
@@ -13,10 +17,14 @@ _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
 def through_tls(connected: socket.socket, host: str, seconds: float) -> socket.socket:
-    """Returns a socket whose bytes reach the proxy encrypted.
+    """Starts TLS on a socket that is connected to the proxy, and returns a plain socket that is relayed through it.
 
-    The caller closes both. Raises OSError and TransportError.
-    The proxy's certificate must be for `host`, and from a CA of the system. seconds: for the whole handshake.
+    The caller closes both `connected` and the returned socket.
+
+    host: the name that the proxy's certificate must have. The certificate must be from a CA that the system trusts.
+    seconds: the timeout for the whole handshake.
+
+    Raises OSError if the handshake fails, and TransportError if the relay thread cannot start.
     """
     with ExitStack() as failure:
         context, copy = ssl.create_default_context(), failure.enter_context(connected.dup())

@@ -7,7 +7,7 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 DEFAULT_PORTS = {"http": 1080, "https": 443, "socks4": 1080, "socks4a": 1080, "socks5": 1080, "socks5h": 1080}  # curl's
 HOST = re.compile(r"[\w.:%-]{1,253}")
-_MOST_BYTES = 255  # of a user name or a password in SOCKS 5
+_MOST_LOGIN_BYTES = 255  # of a user name or a password in SOCKS 5
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ def parse_proxy(url: str) -> ProxyUrl | None:
     user, password = (unquote_to_bytes(os.fsencode(each or "")) for each in (parts.username, parts.password))
     is_cut = url.count("@") > parts.netloc.count("@")  # A /, ? or # in the password would make its start the host.
     is_unix_socket = scheme.startswith("socks") and host == "localhost" and len(parts.path) > 1
-    is_too_long = scheme.startswith("socks5") and max(len(user), len(password)) > _MOST_BYTES
+    is_too_long = scheme.startswith("socks5") and max(len(user), len(password)) > _MOST_LOGIN_BYTES
     if scheme not in DEFAULT_PORTS or not port or not HOST.fullmatch(host) or is_cut or is_unix_socket or is_too_long:
         return None
     return ProxyUrl(scheme, host, port, user, password)

@@ -19,8 +19,8 @@ class Request(NamedTuple):
     actions: tuple[str, ...] = ("join",)  # In a secure job, the policy must allow the client one of them.
 
 
-_WATCH, _FETCH, _ANY = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
-_PROBE = Request("the id of the client's host", 64, "the id of the server's host", ("join", "fetch"))
+_WATCH_ACTIONS, _FETCH_ACTIONS, _JOB_QUERY_ACTIONS = ("watch", "join"), ("fetch",), ("watch", "join", "evict")
+_PROBE_REQUEST = Request("the id of the client's host", 64, "the id of the server's host", ("join", "fetch"))
 
 #: The requests, by service and by name.
 REQUESTS = {
@@ -47,28 +47,30 @@ REQUESTS = {
             "`peers ` and JSON: the hosts to probe, whenever they change",
             ("join", "fetch"),
         ),
-        "probe": _PROBE,
+        "probe": _PROBE_REQUEST,
         "directions": Request("", 0, "a redirect"),
-        "ask": Request("", 0, "JSON: the addresses of the members' state services", _FETCH),
+        "ask": Request("", 0, "JSON: the addresses of the members' state services", _FETCH_ACTIONS),
         "watch": Request("", 0, "empty, at the next `grow()`", ("join", "fetch")),
-        "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
+        "job": Request("", 0, "JSON: the job and its ranks' monitors", _JOB_QUERY_ACTIONS),
     },
-    "probe": {"probe": _PROBE},
+    "probe": {"probe": _PROBE_REQUEST},
     "state": {
-        "outline": Request("", 0, "JSON: the state's parts and tensors; then each part without its tensors", _FETCH),
-        "common": Request("a number", 20, "that piece of the replicated tensors", _FETCH),
-        "other": Request("a number", 20, "that piece of the other tensors", _FETCH),
+        "outline": Request(
+            "", 0, "JSON: the state's parts and tensors; then each part without its tensors", _FETCH_ACTIONS
+        ),
+        "common": Request("a number", 20, "that piece of the replicated tensors", _FETCH_ACTIONS),
+        "other": Request("a number", 20, "that piece of the other tensors", _FETCH_ACTIONS),
         "step": Request(
-            "a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet", _FETCH
+            "a number", 20, "JSON: that step, then its options and gradients; empty if not taken yet", _FETCH_ACTIONS
         ),
     },
     "monitor": {
-        "hello": Request("", 0, "empty", _WATCH),
-        "clock": Request("", 0, "empty; from then on each byte is answered with the time", _WATCH),
-        "job": Request("", 0, "JSON: the job and its ranks' monitors", _ANY),
-        "look": Request("", 0, "a report of recent events", _WATCH),
-        "relay": Request("JSON: `look`, seconds, and names of monitors", 4 << 20, "their answers", _WATCH),
-        "report": Request("", 0, "a report with the contents of a flight record", _WATCH),
+        "hello": Request("", 0, "empty", _WATCH_ACTIONS),
+        "clock": Request("", 0, "empty; from then on each byte is answered with the time", _WATCH_ACTIONS),
+        "job": Request("", 0, "JSON: the job and its ranks' monitors", _JOB_QUERY_ACTIONS),
+        "look": Request("", 0, "a report of recent events", _WATCH_ACTIONS),
+        "relay": Request("JSON: `look`, seconds, and names of monitors", 4 << 20, "their answers", _WATCH_ACTIONS),
+        "report": Request("", 0, "a report with the contents of a flight record", _WATCH_ACTIONS),
         "record": Request("the client's member id", 20, "empty, once a flight record is written"),
         "fetch": Request("", 0, "the rank's final report, and those that it has collected"),
         "hand-in": Request("the client's final report, and those that it has collected", MOST_BYTES, "empty, or `no`"),
@@ -93,7 +95,10 @@ def most_bytes(service: str) -> int:
 
 
 def actions_of(service: str) -> list[str]:
-    """Returns the permissions of the service's requests. A client needs at least one of them to connect."""
+    """Returns the policy actions, such as "join" or "watch", that the service's requests require.
+
+    In a secure job, a client must be allowed at least one of them to connect.
+    """
     return list(dict.fromkeys(action for request in REQUESTS[service].values() for action in request.actions))
 
 

@@ -14,7 +14,10 @@ from .tls_connection import TlsConnection
 
 
 class SecureConnection(TlsConnection):
-    """A TLS connection with certificates and a policy. peer: the other end's Identity, once TLS has proven it."""
+    """A TLS connection whose ends authenticate by certificates, and are authorized by the job's access policy.
+
+    peer: the other end's Identity, once TLS has proven it.
+    """
 
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         super().__init__(connected, key, head)
@@ -59,7 +62,10 @@ class SecureConnection(TlsConnection):
         self._permit(requests.REQUESTS[self.service][request].actions)
 
     def check_issuer(self) -> None:
-        """Raises ConnectionError if only a new handshake can tell whether the peer's CA has been revoked since."""
+        """Raises ConnectionError, to force a new handshake, if a new revocation list may have revoked the peer's CA.
+
+        This concerns only a CA whose certificate this process lacks, and which only a handshake can therefore check.
+        """
         current = self._guard.credentials.revocations
         if current.may_revoke_issuer(self.peer.certificate.issuer, self._revocations):
             raise ConnectionError("its CA must be checked against a new revocation list")

@@ -1,10 +1,10 @@
-"""The control server: one thread of the process accepts at all its listeners, authenticates, and reads requests.
+"""The control server: one thread per process accepts connections on all listeners, authenticates, and reads requests.
 
-Until it is authenticated, a caller gets a descriptor, a few seconds, and less than a hundred bytes of buffer, or in
-TLS what OpenSSL needs for a handshake.
+Until it is authenticated, a caller can use up only a descriptor, a few seconds, and less than a hundred bytes of
+buffer, or in TLS what OpenSSL needs for a handshake.
 
-By default each service has its own port, so it is open only while needed and can have its own key. The data port is
-not served here but in C++, because it must accept while another thread holds the GIL.
+By default each service has its own port, which is open only while needed and can have its own key. The port for
+collectives' data is served in C++ instead, because it must accept while another thread holds the GIL.
 """
 
 import errno
@@ -39,7 +39,12 @@ Handler = Callable[[Connection, str, bytes], object]
 
 
 class Inner(NamedTuple):
-    """The endpoint of a listener behind a shared port. socket: the Unix socket to which its connections are passed."""
+    """The endpoint of a listener behind a shared TCP port.
+
+    socket: the Unix socket to which the shared port passes this listener's connections.
+    port: the shared port's number on this machine.
+    name: the name by which callers select this listener.
+    """
 
     socket: socket.socket
     port: int
@@ -50,8 +55,11 @@ class Acceptor:
     """Serves one short unauthenticated exchange per connection on a bound socket, which it owns.
 
     On a Unix socket, it accepts only this user.
-    handler: called on the server's thread with the connection and its buffer. It is called again as long as it raises
-    BlockingIOError, and then the connection is closed. Raises OSError and TransportError.
+
+    handler: called on the server's thread with the accepted socket, and a buffer that persists between calls. If it
+        raises BlockingIOError, it is called again when more data arrive. Otherwise the connection is closed.
+
+    Raises OSError if it cannot listen, and TransportError if the server's thread cannot start.
     """
 
     def __init__(self, bound: socket.socket, handler: Callable[[socket.socket, bytearray], object]) -> None:
@@ -86,10 +94,14 @@ class Listener:
 
     On a Unix socket, it accepts only this user and root.
 
-    ended: called for each authenticated connection that has ended. shares_key: processes of this user on this machine
-    may ask for the key, unless the user gave it or the job is secure. is_brief: a caller that the handler has not
-    released within PEER_TIMEOUT is dropped, even if authenticated. also: sockets with the same TCP port at other
-    addresses, which set_accepting() leaves alone. Raises OSError and TransportError.
+    ended: called for each authenticated connection that has ended.
+    shares_key: processes of this user on this machine may ask for the key, unless the user gave it or the job is
+        secure.
+    is_brief: a connection that the handler has not taken over with release() within PEER_TIMEOUT is dropped, even if it
+        is authenticated.
+    also: sockets with the same TCP port at other addresses, which set_accepting() does not pause.
+
+    Raises OSError if it cannot listen, and TransportError if the server's thread cannot start.
     """
 
     def __init__(
@@ -150,7 +162,7 @@ class Listener:
         self._server.remove(self, self._sockets, authenticated=True)
 
     def release(self, connection: Connection) -> None:
-        """Hands a connection over to the code that calls this, which reads and closes it from now on."""
+        """Stops serving a connection without closing it. The code that calls this reads and closes it from now on."""
         self._server.forget(connection)
 
     def hang_up(self, connection: Connection) -> None:
@@ -166,7 +178,7 @@ def reply(caller: Connection, payload: bytes) -> None:
 
 def is_replying() -> bool:
     """Whether part of a reply has not been written to its socket yet, and would be lost if the process exited."""
-    return bool(_server.made and _server.made._unsent)
+    return bool(_server.made and _server.made._unsent_replies)
 
 
 class _Server:
@@ -180,12 +192,16 @@ class _Server:
         # A listener may be closed by the garbage collector, on any thread. Handlers run without the lock.
         self._lock = threading.RLock()
         self._listener_of: dict[Connection, Listener] = {}
-        self._silent: dict[Connection | _PendingConnection, None] = {}  # This and the next are ordered oldest first.
-        self._greeted: dict[Connection | _PendingConnection, None] = {}
-        self._brief: dict[Connection | _PendingConnection, None] = {}  # authenticated callers of brief listeners
-        self._unsent: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
-        self._paused: set[Listener] = set()
-        self._abandoned = False
+        self._silent_connections: dict[
+            Connection | _PendingConnection, None
+        ] = {}  # This and the next are ordered oldest first.
+        self._greeted_connections: dict[Connection | _PendingConnection, None] = {}
+        self._brief_connections: dict[
+            Connection | _PendingConnection, None
+        ] = {}  # authenticated callers of brief listeners
+        self._unsent_replies: dict[Connection, tuple[memoryview, float]] = {}  # the rest of a reply, and its deadline
+        self._paused_listeners: set[Listener] = set()
+        self._is_abandoned = False
         self.starvation = -math.inf, -math.inf  # the first and the last moment of the latest lack of descriptors
         start_thread("pycoll control", self._serve)
 
@@ -196,18 +212,18 @@ class _Server:
 
     def set_accepting(self, listener: Listener, accepting: bool) -> None:
         with self._lock:
-            if accepting and listener in self._paused:
-                self._paused.remove(listener)
+            if accepting and listener in self._paused_listeners:
+                self._paused_listeners.remove(listener)
                 self.add({listener.socket: listener})
-            elif not accepting and listener not in self._paused:
-                self._paused.add(listener)
+            elif not accepting and listener not in self._paused_listeners:
+                self._paused_listeners.add(listener)
                 self._selector.unregister(listener.socket)
 
     def remove(self, listener: Listener | Acceptor, sockets: list[socket.socket], *, authenticated: bool) -> None:
-        if self._abandoned:
+        if self._is_abandoned:
             return
         with self._lock:
-            self._paused -= {listener}
+            self._paused_listeners -= {listener}
             for each in reversed(sockets):
                 if each.fileno() >= 0:
                     with suppress(KeyError):  # Its listener could not be made, or is paused.
@@ -221,7 +237,12 @@ class _Server:
         with self._lock:
             if self._listener_of.pop(connection, None):
                 self._selector.unregister(connection.socket)
-                for callers in (self._silent, self._greeted, self._brief, self._unsent):
+                for callers in (
+                    self._silent_connections,
+                    self._greeted_connections,
+                    self._brief_connections,
+                    self._unsent_replies,
+                ):
                     callers.pop(connection, None)
 
     def hang_up(self, connection: Connection) -> None:
@@ -231,28 +252,28 @@ class _Server:
     def reply(self, connection: Connection, payload: bytes) -> None:
         message = memoryview(connection.sign(payload) + payload)
         with self._lock:
-            if connection in self._unsent:
+            if connection in self._unsent_replies:
                 self._end_connection(connection, "it sent a request before reading the previous reply")
             elif connection in self._listener_of:
                 self._write(connection, message)
 
     def abandon(self) -> None:
         """Closes a forked child's copies of the sockets, which would otherwise outlive the parent."""
-        self._abandoned = True
+        self._is_abandoned = True
         for key in list(self._selector.get_map().values()):
             with suppress(OSError):
                 key.fileobj.close()  # type: ignore[union-attr]
-        for listener in self._paused:
+        for listener in self._paused_listeners:
             listener.socket.close()
         self._selector.close()
 
     def _is_authenticated(self, connection: Connection) -> bool:
-        return connection not in self._silent and connection not in self._greeted
+        return connection not in self._silent_connections and connection not in self._greeted_connections
 
     def _drop(self, connection: Connection | _PendingConnection) -> None:
         if isinstance(connection, _PendingConnection):
             # A shutdown would also end it for the listener that it was passed to.
-            del self._silent[connection]
+            del self._silent_connections[connection]
             self._selector.unregister(connection.socket)
             connection.socket.close()
             return
@@ -282,14 +303,14 @@ class _Server:
             self._end_connection(connection, error)
             return
         self._selector.modify(connection.socket, selectors.EVENT_READ | selectors.EVENT_WRITE * bool(rest), connection)
-        self._unsent.pop(connection, None)
+        self._unsent_replies.pop(connection, None)
         if rest:
-            self._unsent[connection] = rest, time.monotonic() + PEER_TIMEOUT
+            self._unsent_replies[connection] = rest, time.monotonic() + PEER_TIMEOUT
 
     def _serve(self) -> None:
         with suppress(OSError):  # The program has closed all its descriptors.
             while True:
-                for key, events in self._selector.select(1 if self._listener_of or self._silent else None):
+                for key, events in self._selector.select(1 if self._listener_of or self._silent_connections else None):
                     if isinstance(key.data, Listener | Acceptor):
                         self._accept(key.fileobj, key.data)  # type: ignore[arg-type]
                     elif isinstance(key.data, _PendingConnection):
@@ -298,13 +319,15 @@ class _Server:
                         self._on_readable(key.data)
                     else:
                         with self._lock:
-                            if key.data in self._unsent:
-                                self._write(key.data, self._unsent[key.data][0])
+                            if key.data in self._unsent_replies:
+                                self._write(key.data, self._unsent_replies[key.data][0])
                 with self._lock:
-                    for late in [each for each, (_, deadline) in self._unsent.items() if time.monotonic() > deadline]:
+                    for late in [
+                        each for each, (_, deadline) in self._unsent_replies.items() if time.monotonic() > deadline
+                    ]:
                         self._end_connection(late, "it does not read its reply")
-                    for callers in (self._silent, self._greeted, self._brief):
-                        most = _MOST_SILENT if callers is self._silent else _MOST_GREETED
+                    for callers in (self._silent_connections, self._greeted_connections, self._brief_connections):
+                        most = _MOST_SILENT if callers is self._silent_connections else _MOST_GREETED
                         while callers and (len(callers) > most or _has_expired(next(iter(callers)))):
                             self._drop(next(iter(callers)))
 
@@ -341,7 +364,7 @@ class _Server:
             if self._try_handler(pending := _PendingConnection(connected, listener)):
                 return False
             self._selector.register(connected, selectors.EVENT_READ, pending)
-            self._silent[pending] = None
+            self._silent_connections[pending] = None
             return True
         if listening is not listener.socket and listening.family == socket.AF_UNIX:
             if user_of(connected) == os.geteuid():
@@ -353,7 +376,10 @@ class _Server:
         return True
 
     def take_passed(self, listener: Listener, connected: socket.socket, head: bytes) -> None:
-        """Adopts a connection that a shared port has passed on. The lock must be held."""
+        """Starts serving a connection that a shared port has passed to `listener`. The lock must be held.
+
+        head: the bytes that the shared port has already read from it.
+        """
         with ExitStack() as failure:
             failure.enter_context(connected)
             if listener.socket.fileno() >= 0:
@@ -367,12 +393,12 @@ class _Server:
         connection = connection_over(connected, listener.key, listener.service, head, uses_tls=uses_tls)
         connection.most_bytes = requests.most_bytes(listener.service)
         self._selector.register(connected, selectors.EVENT_READ, connection)
-        self._listener_of[connection], self._silent[connection] = listener, None
+        self._listener_of[connection], self._silent_connections[connection] = listener, None
         return connection
 
     def _on_pending_readable(self, pending: _PendingConnection) -> None:
         with self._lock:
-            if pending in self._silent and self._try_handler(pending):
+            if pending in self._silent_connections and self._try_handler(pending):
                 self._drop(pending)
 
     def _try_handler(self, pending: _PendingConnection) -> bool:
@@ -397,7 +423,7 @@ class _Server:
             while connection in self._listener_of and (message := connection.message()) is not None:
                 listener.handler(connection, *connection.parse(message))
         except NeedsTls as upgrade:
-            self._upgrade(connection, listener, upgrade.head)
+            self._upgrade_to_tls(connection, listener, upgrade.head)
         except Exception as error:  # Whatever one caller has sent, the others are served.
             if isinstance(error, Refused) and connection.claims_rank:
                 listener.refused_rank = listener.refused_rank or (time.monotonic(), str(error))
@@ -411,7 +437,7 @@ class _Server:
                 )
             self._end_connection(connection, error)
 
-    def _upgrade(self, connection: Connection, listener: Listener, head: bytes) -> None:
+    def _upgrade_to_tls(self, connection: Connection, listener: Listener, head: bytes) -> None:
         """Switches a caller's socket to TLS."""
         try:
             listener.key.tls_context()  # The first one is slow, so it is not made under the lock.
@@ -429,12 +455,12 @@ class _Server:
     def _authenticate(self, connection: Connection) -> bool:
         """Advances the handshake, and returns True once the caller is authenticated."""
         if connection.advance_accept():
-            self._silent.pop(connection, None)
-            self._greeted.pop(connection, None)
+            self._silent_connections.pop(connection, None)
+            self._greeted_connections.pop(connection, None)
             if self._listener_of[connection].is_brief:
-                self._brief[connection] = None
-        elif connection.is_greeted and connection in self._silent:
-            self._greeted[connection] = self._silent.pop(connection)
+                self._brief_connections[connection] = None
+        elif connection.is_greeted and connection in self._silent_connections:
+            self._greeted_connections[connection] = self._silent_connections.pop(connection)
         return self._is_authenticated(connection)
 
 

@@ -41,18 +41,22 @@ class Ports(Protocol):
 
 
 class SharedPort:
-    """A listening TCP port that routes connections to inner listeners, and stays open until the process ends.
+    """A listening TCP port that routes each connection to one of several named ("inner") listeners.
 
-    hosts, port: the numeric address for other machines. local: the address for this machine.
-    inner_hosts: the machine's own addresses at which it listens, at the port of `local`.
+    It stays open until the process ends.
+
+    Attributes:
+        hosts, port: the numeric addresses and the port to which other machines connect.
+        local: the (host, port) to which this machine connects.
+        inner_hosts: this machine's own addresses at which it listens, with the port of `local`.
     """
 
     def __init__(self, settings: Ports, listening: socket.socket, hosts: list[str]) -> None:
-        self._listening, self._inner_port = listening, listening.getsockname()[1]
+        self._listening_socket, self._inner_port = listening, listening.getsockname()[1]
         self.hosts, self.port = hosts, self._inner_port + settings.shift
         self.local = _bound_host(settings) or LOOPBACK, self._inner_port
         self.inner_hosts = [self.local[0]] if settings.interface else _core.own_hosts("")
-        self._external = settings.host
+        self._external_host = settings.host
         for number in range(_MOST_SHARERS):
             with suppress(OSError):  # Another process has this number.
                 Acceptor(bind_local(_sharer_socket_name(self._inner_port, number)), self._pass_listening_socket)
@@ -60,31 +64,31 @@ class SharedPort:
         Acceptor(listening, self._route)
 
     def inner(self, name: str | None = None) -> Inner:
-        """Binds the endpoint for a Listener behind this port.
+        """Binds the endpoint for a Listener behind this port. Raises OSError if the name is taken.
 
-        name: at most 8 letters and digits; "" is the rendezvous. Raises OSError if the name is taken.
+        name: at most 8 letters and digits; "" is the rendezvous listener, and None picks a random name.
         """
         name = secrets.token_hex(4) if name is None else name
         return Inner(bind_local(inner_socket_of(self._inner_port, name)), self._inner_port, name)
 
     def address(self, name: str, preferred: str = "") -> str:
-        """Returns an inner listener's address, for dial().
+        """Returns the address of the listener `name` behind this port, for dial().
 
-        preferred: the address of this machine to use, unless it has an external one.
+        preferred: which of this machine's addresses to use, unless PYCOLL_ADDRESS gives an external one.
         """
-        host = self._external or (preferred if preferred in self.inner_hosts else self.hosts[0])
+        host = self._external_host or (preferred if preferred in self.inner_hosts else self.hosts[0])
         return f"{host}:{self.port}/{name}"
 
     def addresses(self, name: str) -> list[str]:
-        """Returns all numeric addresses of an inner listener.
+        """Returns all numeric addresses of the listener `name` behind this port, the external ones first.
 
-        Hosts behind the same router may need the internal ones.
+        The machine's internal addresses are included, since hosts behind the same router may need them.
         """
         places = [*((host, self.port) for host in self.hosts), *((host, self._inner_port) for host in self.inner_hosts)]
         return [f"{host}:{port}/{name}" for host, port in dict.fromkeys(places)]
 
     def _pass_listening_socket(self, sharer: socket.socket, _: bytearray) -> None:
-        send_socket(sharer, self._listening)
+        send_socket(sharer, self._listening_socket)
 
     def _route(self, caller: socket.socket, head: bytearray) -> None:
         while len(head) < HEAD_BYTES:
@@ -114,24 +118,23 @@ def _sharer_socket_name(port: int, number: int) -> str:
 # ---- The ports of this process
 
 
-class _Ports:
+class _PortRegistry:
     def __init__(self) -> None:
         self.open: dict[int, SharedPort] = {}  # by the port on this machine
         self.own: dict[Ports, SharedPort] = {}
         self.hosts: dict[Ports, list[str]] = {}  # the announced addresses
 
 
-_ports: PerProcess[_Ports] = PerProcess(lambda _: None)  # The control server closes a fork's sockets.
+_ports: PerProcess[_PortRegistry] = PerProcess(lambda _: None)  # The control server closes a fork's sockets.
 
 
 def shared_port(settings: Ports) -> SharedPort:
-    """Returns this process's shared port.
+    """Returns this process's shared port, which is opened on first use.
 
-    That is the first free port of the range, or else one that another process of the same user has open.
-
-    Raises TransportError.
+    That is the first free port of the range, or else one that another process of the same user has open. Raises
+    TransportError if there is neither.
     """
-    ports = _ports.get(_Ports)
+    ports = _ports.get(_PortRegistry)
     if settings not in ports.own:
         deadline = time.monotonic() + _OPEN_TIMEOUT
         while True:
@@ -153,9 +156,9 @@ def shared_port(settings: Ports) -> SharedPort:
 
 
 def shared_port_at(settings: Ports, port: int) -> SharedPort | None:
-    """Opens the shared port with this external or internal number, or returns None if it is out of range.
+    """Opens the shared port whose external or internal number is `port`, or returns None if that is not in `settings`.
 
-    Raises OSError.
+    Raises OSError if the port can be neither bound nor shared with another process of this user.
     """
     for inner in (port - settings.shift, port):
         if inner in settings.ports:
@@ -164,8 +167,11 @@ def shared_port_at(settings: Ports, port: int) -> SharedPort | None:
 
 
 def announced_hosts(settings: Ports) -> list[str]:
-    """Returns the numeric addresses to announce, and records them for shortcut(). Raises TransportError."""
-    known = _ports.get(_Ports).hosts
+    """Returns the numeric addresses at which other machines reach the shared port, and records them for shortcut().
+
+    Raises TransportError if the host in PYCOLL_ADDRESS cannot be resolved.
+    """
+    known = _ports.get(_PortRegistry).hosts
     if settings not in known and not settings.host:
         known[settings] = _core.own_hosts(settings.interface)
     elif settings not in known:
@@ -196,7 +202,7 @@ def _bound_host(settings: Ports) -> str:
 
 
 def _open(settings: Ports, candidates: range) -> SharedPort:
-    known, hosts = _ports.get(_Ports).open, announced_hosts(settings)
+    known, hosts = _ports.get(_PortRegistry).open, announced_hosts(settings)
     if own := next((each for port, each in known.items() if port in candidates), None):
         return own
     for obtain in (lambda port: _listen(_bound_host(settings), port), _get_shared_socket):
@@ -233,9 +239,9 @@ def _get_shared_socket(port: int) -> socket.socket | None:
 
 
 class DataPort(NamedTuple):
-    """The data listener's address behind a shared port.
+    """The address of the TCP link's listener, which carries collectives' data, behind a shared port.
 
-    Callers connect to one of `hosts` at `port`, or of `inner_hosts` at `inner_port`, and send `prefix` first.
+    Callers connect to one of `hosts` at `port`, or to one of `inner_hosts` at `inner_port`, and send `prefix` first.
     """
 
     hosts: list[str]
@@ -247,10 +253,12 @@ class DataPort(NamedTuple):
 
 
 def share(settings: Ports | None, adopt: Any) -> DataPort | None:
-    """Puts the data listener behind the shared port, and returns its address, or None if `settings` is None.
+    """Puts the TCP link's listener behind the shared port, and returns its address, or None if `settings` is None.
 
     adopt: a bound method that is called with the descriptor of each incoming connection, and then owns it. Forwarding
-    stops when the method's object is garbage-collected. Raises TransportError.
+        stops when the method's object is garbage-collected.
+
+    Raises TransportError if the port cannot be opened or shared.
     """
     if settings is None:
         return None

@@ -12,13 +12,13 @@ from pathlib import Path
 
 LOOPBACK = "127.0.0.1"
 _PORT_ATTEMPTS = 16  # A port that is free at one address may be taken at another.
-_UNASSIGNED = range(61000, 65000)  # Linux hands out ports up to 60999 by default.
+_PORTS_ABOVE_EPHEMERAL = range(61000, 65000)  # Linux hands out ports up to 60999 by default.
 
 
 def is_loopback(host: str) -> bool:
     """Whether a host is a loopback address, judged by its spelling alone.
 
-    A machine's own name may resolve to a loopback address there, and nowhere else.
+    Names are not resolved, since a machine's own name may resolve to a loopback address on that machine only.
     """
     try:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
@@ -35,7 +35,10 @@ def is_near(connected: socket.socket) -> bool:
 
 
 def bind(host: str = "", port: int = 0) -> socket.socket:
-    """Returns a TCP socket that does not listen yet. host: a numeric address; "" is all interfaces. Raises OSError."""
+    """Returns a bound TCP socket that does not listen yet. Raises OSError.
+
+    host: a numeric address, or "" for all interfaces. port: 0 lets the system choose.
+    """
     dual = not host and socket.has_dualstack_ipv6()
     with ExitStack() as failure:
         bound = failure.enter_context(socket.socket(socket.AF_INET6 if dual or ":" in host else socket.AF_INET))
@@ -103,7 +106,7 @@ def master_port(host: str) -> int:
         own = os.getpid() + 1009 * Path("/proc/self/ns/pid").stat().st_ino
         for turn in range(8 if is_loopback(host) else 0):
             with suppress(OSError), socket.socket() as probe:
-                probe.bind(("", port := _UNASSIGNED[(own + 499 * turn) % len(_UNASSIGNED)]))
+                probe.bind(("", port := _PORTS_ABOVE_EPHEMERAL[(own + 499 * turn) % len(_PORTS_ABOVE_EPHEMERAL)]))
                 return port
     with bind() as probe:
         return probe.getsockname()[1]
@@ -120,7 +123,10 @@ def is_own(host: str) -> bool:
 
 
 def key_socket_of(port: int, inner: str = "") -> str:
-    """Returns the name of the Unix socket at which the job's user can fetch the key of a TCP port or inner listener."""
+    """Returns the name of the Unix socket at which processes of the same user can fetch a listener's key.
+
+    port: the listener's TCP port. inner: its name, if it is behind a shared port.
+    """
     return f"pycoll-key-{port}" + f"-{inner}" * bool(inner)
 
 
@@ -130,7 +136,10 @@ def inner_socket_of(port: int, inner: str) -> str:
 
 
 def call_local(name: str, seconds: float) -> socket.socket:
-    """Connects to an abstract Unix socket of this user. seconds: its timeout. Raises OSError."""
+    """Connects to the abstract Unix socket `name`, and returns the connection with a timeout of `seconds`.
+
+    Raises OSError, also if the listener belongs to another user.
+    """
     with ExitStack() as failure:
         local = failure.enter_context(socket.socket(socket.AF_UNIX))
         local.settimeout(seconds)
@@ -157,9 +166,9 @@ def receive_socket(local: socket.socket) -> tuple[socket.socket, bytes]:
 
 
 def allow_descriptors(more: int) -> int:
-    """Raises the soft limit on file descriptors, within the hard limit, so that this process can open `more` more.
+    """Increases the soft limit on file descriptors, within the hard limit, to make room for `more` new descriptors.
 
-    Returns how many of these it still cannot open.
+    Returns how many of them the hard limit still does not allow.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used, is_known = soft, False

@@ -1,7 +1,9 @@
 """A control connection in TLS 1.3, whose ends prove that they have the same key.
 
-    caller  a prefix in clear, if it names a listener or wants the rendezvous; then TLS
-    caller  rank, size, and the hash of the name of the listener that it means
+The caller (which connects) and the callee (which accepts) send in turn:
+
+    caller  a plaintext prefix, if it selects a listener behind a shared port or the rendezvous; then TLS starts
+    caller  its rank, the world size, and the hash of the intended listener's label (Key.audience)
     callee  an empty message
 
 A message is its length and its payload. If the length's highest bit is set, the payload says why the caller is refused.
@@ -22,18 +24,18 @@ from .tls_stream import TlsFailed, TlsStream
 
 _INTRODUCTION = struct.Struct("!II32s")
 _LENGTH = struct.Struct("!I")
-_REFUSAL = 1 << 31
+_REFUSAL_BIT = 1 << 31
 _READ_BYTES = 1 << 16  # bytes at a time
 
 
 class NeedsCertificate(Denied):
-    """The other end belongs to a secure job, and this one does not."""
+    """Raised when the other end belongs to a secure job, which requires certificates, and this end does not."""
 
 
 class TlsConnection(Connection):
     def __init__(self, connected: socket.socket, key: Key, head: bytes = b"") -> None:
         super().__init__(connected, key, head)
-        self._audience = hashlib.sha256(key.audience.encode()).digest()
+        self._audience_hash = hashlib.sha256(key.audience.encode()).digest()
         self._tls: TlsStream | None = None
         self._is_established = False  # TLS's handshake has ended.
         self._address = ""  # the caller's, at the callee
@@ -51,7 +53,7 @@ class TlsConnection(Connection):
     # ---- The handshake
 
     def greet(self, rank: int, size: int) -> None:
-        self._introduction = _INTRODUCTION.pack(rank, size, self._audience)
+        self._introduction = _INTRODUCTION.pack(rank, size, self._audience_hash)
         self._tls = TlsStream(self.socket, self.key.tls_context(), "caller")
         self._shake_hands()
 
@@ -77,7 +79,7 @@ class TlsConnection(Connection):
         if len(self._buffer) < _INTRODUCTION.size:
             return False
         self.rank, self.size, audience = _INTRODUCTION.unpack(self._take(_INTRODUCTION.size))
-        if audience != self._audience:
+        if audience != self._audience_hash:
             raise ValueError("it means another listener")
         self._check_caller()
         self.stream.sendall(self.sign(b""))
@@ -112,7 +114,7 @@ class TlsConnection(Connection):
         return self._is_established
 
     def _refusal(self, sentence: bytes) -> bytes:
-        return _LENGTH.pack(_REFUSAL | len(sentence)) + sentence
+        return _LENGTH.pack(_REFUSAL_BIT | len(sentence)) + sentence
 
     def _refuse(self, reason: str, sentence: str) -> NoReturn:
         # Damaged bytes say nothing about the next attempt, and a port scanner wants a certificate too.
@@ -148,11 +150,11 @@ class TlsConnection(Connection):
         if len(self._buffer) < _LENGTH.size:
             return None
         (word,) = _LENGTH.unpack_from(self._buffer)
-        length = self._checked_length(word & ~_REFUSAL)
+        length = self._checked_length(word & ~_REFUSAL_BIT)
         if len(self._buffer) < _LENGTH.size + length:
             return None
         del self._buffer[: _LENGTH.size]
-        if word & _REFUSAL:
+        if word & _REFUSAL_BIT:
             raise Denied(self._take(length).decode(errors="replace"))
         return self._take(length)
 
@@ -161,7 +163,7 @@ class TlsConnection(Connection):
         self.socket.settimeout(wait_limit(seconds))
         while len(self._buffer) < _LENGTH.size:
             self._append(self.stream.recv(_LENGTH.size))
-        if _LENGTH.unpack_from(self._buffer)[0] & _REFUSAL:
+        if _LENGTH.unpack_from(self._buffer)[0] & _REFUSAL_BIT:
             self.receive(seconds)
         return _LENGTH.unpack_from(self._buffer)[0]
 

@@ -17,12 +17,12 @@ from .proxy_tls import through_tls
 from .proxy_url import ProxyUrl, address_of
 
 _LOGIN_ADVICE = "it wants a valid user name and password, as in SCHEME://USER:PASSWORD@HOST:PORT"
-_REFUSALS = {
+_ADVICE_BY_HTTP_STATUS = {
     401: _LOGIN_ADVICE,
     403: "it does not allow CONNECT to this host and port; many allow only port 443",
     407: _LOGIN_ADVICE,
 }
-_NOT_ALLOWED = 2  # a reply of SOCKS 5
+_SOCKS_NOT_ALLOWED = 2  # a reply of SOCKS 5
 
 
 class TunnelRefused(ConnectionError):
@@ -30,9 +30,10 @@ class TunnelRefused(ConnectionError):
 
 
 def open_tunnel(proxy: ProxyUrl, host: str, port: int, deadline: float, connected: socket.socket) -> socket.socket:
-    """Returns a socket that leads to the host, given one that is connected to the proxy. Raises OSError and ValueError.
+    """Asks the proxy for a tunnel to host:port, and returns a socket that leads there.
 
-    deadline: a time.monotonic().
+    deadline: a time.monotonic() value. connected: a socket that is connected to the proxy.
+    Raises OSError if the proxy refuses, fails or times out, and ValueError for a malformed address.
     """
     with ExitStack() as failure:
         if proxy.scheme == "https":
@@ -62,26 +63,27 @@ def _connect_by_http(stream: socket.socket, proxy: ProxyUrl, host: str, port: in
             status = response.status
     except http.client.HTTPException:
         raise ConnectionError("it did not answer CONNECT in HTTP") from None
-    if status in _REFUSALS:
-        raise TunnelRefused(f"HTTP {status}: {_REFUSALS[status]}")
+    if status in _ADVICE_BY_HTTP_STATUS:
+        raise TunnelRefused(f"HTTP {status}: {_ADVICE_BY_HTTP_STATUS[status]}")
     if status // 100 != 2:
         raise ConnectionError(f"HTTP {status}: it {'cannot reach the server' if status >= 500 else 'refuses CONNECT'}")
 
 
 def _connect_by_socks(stream: socket.socket, proxy: ProxyUrl, host: str, port: int) -> None:
     kind = ProxyType.SOCKS4 if proxy.scheme.startswith("socks4") else ProxyType.SOCKS5
-    login = (_Verbatim(proxy.user), _Verbatim(proxy.password)) if proxy.user or proxy.password else ()
+    login = (_VerbatimLogin(proxy.user), _VerbatimLogin(proxy.password)) if proxy.user or proxy.password else ()
     connected = SimpleNamespace(connect=lambda **_: stream)  # in place of the previous proxy of a chain
     try:
         Proxy(kind, proxy.host, proxy.port, *login, rdns=True, forward=connected).connect(host, port)
     except ProxyError as error:
-        is_final = error.error_code == _NOT_ALLOWED or "authentication" in str(error)  # A failed login has no code.
+        # A failed login has no code.
+        is_final = error.error_code == _SOCKS_NOT_ALLOWED or "authentication" in str(error)
         raise (TunnelRefused if is_final else ConnectionError)(f"SOCKS: {error}") from None
     except TimeoutError:  # The library's message names a timeout that does not apply.
         raise TimeoutError("timed out") from None
 
 
-class _Verbatim(bytes):
+class _VerbatimLogin(bytes):
     """A user name or password that python-socks sends as it is. A str would have to be ASCII, and not empty."""
 
     def encode(self, _: str) -> bytes:

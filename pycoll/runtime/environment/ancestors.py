@@ -1,6 +1,6 @@
-"""Detects nested launchers from this process's ancestors. Variables alone cannot, because they are inherited.
+"""Detects nested launchers from this process's ancestors. Environment variables cannot, because they are inherited.
 
-Where /proc is hidden, only multiprocessing's own state counts.
+Where /proc is hidden, only children of Python's multiprocessing are detected.
 """
 
 import os
@@ -67,7 +67,10 @@ def is_set_outside_mpi(name: str) -> bool:
 
 
 def ancestors() -> Iterator[Path]:
-    """Yields the /proc folders of this process's ancestors, from the parent upwards. It ends by raising OSError."""
+    """Yields the /proc folders of this process's ancestors, from the parent upwards.
+
+    It never ends normally: it raises OSError past the topmost ancestor, or at one that cannot be read.
+    """
     pid = os.getppid()
     while True:
         yield (process := Path(f"/proc/{pid}"))
@@ -75,9 +78,9 @@ def ancestors() -> Iterator[Path]:
 
 
 def has_same(process: Path, name: str) -> bool:
-    """Whether an environment variable had this process's value when `process` started. Raises OSError.
+    """Whether another process was started with the same value of the environment variable `name` as this one has now.
 
-    process: the other process's folder in /proc.
+    process: the other process's folder in /proc. Raises OSError if its environment cannot be read.
     """
     return os.fsencode(f"{name}={os.environ[name]}") in (process / "environ").read_bytes().split(b"\0")
 

@@ -31,9 +31,9 @@ def _cpu_quotas(_pid: int) -> Quotas:
 
 
 def granted_cpus(ranks: Iterable[Quotas]) -> float:
-    """Returns how many CPUs ranks with these quotas may use together, at most one each.
+    """Returns how many CPUs some ranks may use together under their cgroup quotas, counting at most one per rank.
 
-    Ranks of one cgroup share its quota.
+    ranks: each rank's cpu_quotas(). Ranks of one cgroup share its quota.
     """
     unlimited = 0
     nested: defaultdict[tuple[int, float], list[Quotas]] = defaultdict(list)
@@ -71,7 +71,7 @@ def _directories(controller: str) -> list[Path]:
 
 
 def _read_numbers(directory: Path, *names: str) -> list[int]:
-    """Returns the numbers in those of the files that exist, without "max" and -1, which mean no limit."""
+    """Returns the numbers in the named files. Missing files are skipped, as are "max" and -1, which mean no limit."""
     words = []
     for name in names:
         with suppress(OSError):

@@ -61,8 +61,10 @@ def report_group(rank: int, size: int) -> None:
 def _report_difference(own: tuple[int, int], other: tuple[int, int], source: str, choice: str) -> None:
     """Warns if pycoll's (rank, size) pair `own` differs from `other`.
 
-    source: where `other` comes from. choice: what pycoll does about it. Both are parts of the message. If only the rank
-    order differs, only the ranks whose numbers differ can notice.
+    If only the rank order differs, only the ranks whose numbers differ can notice.
+
+    source: the words of the warning that say where `other` comes from.
+    choice: the words that say what pycoll does about the difference.
     """
     if own[1] != other[1]:
         _warn_once(f"pycoll has {counted(own[1], 'rank')}, but {source} {other[1]}; {choice}")

@@ -23,13 +23,13 @@ LONGEST_NAME = 512  # characters, with the user; DNS allows 253
 _FORMS = "NAME, NAME:SLOTS or NAME slots=SLOTS"
 _ENTRY = re.compile(r"(?:[^,\[]|\[[^\[\]]*\]|\[)+")  # a comma inside brackets belongs to a range
 _NAME = re.compile(r"(?:[^\s:\[\]]|\[[^\s\[\]]*\])+")
-_SGE = re.compile(r"(\S+\s+\d+)\s+(?:[^\s,=@]+@[^\s,=]+(?:\s+\S+)?|[^\s,=]+\s+(?:UNDEFINED|<NULL>))")
+_SGE_LINE = re.compile(r"(\S+\s+\d+)\s+(?:[^\s,=@]+@[^\s,=]+(?:\s+\S+)?|[^\s,=]+\s+(?:UNDEFINED|<NULL>))")
 _BINDING = re.compile(r"(?<=\sbinding=user):[\d,+]*\d")  # MPICH's list of cores, whose commas separate no hosts
-_SLOTS = ("slots", "slot", "cpu", "count", "ncpus")
-_MAX_SLOTS = ("max_slots", "slots_max", "max_cpu", "cpu_max", "max_count", "count_max")
-_USER = ("user", "username", "user_name")
-_SITE = ("site",)
-_IGNORED = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose these
+_SLOTS_KEYS = ("slots", "slot", "cpu", "count", "ncpus")
+_MAX_SLOTS_KEYS = ("max_slots", "slots_max", "max_cpu", "cpu_max", "max_count", "count_max")
+_USER_KEYS = ("user", "username", "user_name")
+_SITE_KEYS = ("site",)
+_IGNORED_KEYS = ("ifhn", "binding")  # MPICH's; PYCOLL_INTERFACE and --bind choose these
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,10 @@ class Host:
 
 
 def parse_hosts(source: str, text: str) -> list[Host]:
-    """Returns the entries of a comma-separated list, in order. Raises InvalidArgument, which begins with `source`."""
+    """Returns the entries of a comma-separated host list, in order.
+
+    Raises InvalidArgument if the list is malformed or empty. source: the option or variable, for that message.
+    """
     return _parse_lines(source, [(source, text)])
 
 
@@ -73,10 +76,10 @@ def read_hostfile(option: str, path: Path) -> list[Host]:
 
 
 def place(entries: Sequence[Host], ranks: int | None = None) -> list[Host]:
-    """Distributes ranks over hosts, and returns each host that gets some, with their number as its slots.
+    """Distributes `ranks` ranks over hosts, and returns the hosts that get any, with `slots` set to their rank counts.
 
-    Slots are filled in order, as mpirun does.
-    Where no entry states slots, the entries share `ranks` evenly. Raises ValueError if the slots are too few.
+    Slots are filled in order, as mpirun does, and all are filled if `ranks` is None. If no entry states slots, the
+    entries share `ranks` evenly. Raises ValueError if there are too few slots.
     """
     counts = [entry.ranks for entry in entries]
     if ranks is not None and all(entry.slots is None for entry in entries):
@@ -109,7 +112,7 @@ def _parse_lines(source: str, lines: Iterable[tuple[str, str]]) -> list[Host]:
         if len(line) > LONGEST_LINE:
             raise InvalidArgument(f"{where}: it has {len(line):,} characters, and the limit is {LONGEST_LINE:,}")
         line = _BINDING.sub("", line)
-        of_sge = _SGE.fullmatch(line.strip())
+        of_sge = _SGE_LINE.fullmatch(line.strip())
         for entry in filter(None, map(str.strip, [of_sge[1]] if of_sge else _ENTRY.findall(line))):
             try:
                 found += _hosts_of(entry, MOST_ENTRIES - len(found))
@@ -159,7 +162,7 @@ def _parse_attributes(text: str) -> tuple[int | None, str, str]:
     stated: dict[tuple[str, ...], str] = {}
     for word in words:
         key, equals, value = word.partition("=")
-        kinds = (_SLOTS, _MAX_SLOTS, _USER, _SITE, *((name,) for name in _IGNORED))
+        kinds = (_SLOTS_KEYS, _MAX_SLOTS_KEYS, _USER_KEYS, _SITE_KEYS, *((name,) for name in _IGNORED_KEYS))
         kind = next((kind for kind in kinds if key.lower().replace("-", "_") in kind), None)
         if not equals or not value:
             raise ValueError(f"wanted {_FORMS}, and commas or line ends between hosts")
@@ -170,10 +173,10 @@ def _parse_attributes(text: str) -> tuple[int | None, str, str]:
             )
         if stated.setdefault(kind, value) != value:
             raise ValueError(f"it states {kind[0]} twice")
-    slots, most = (_parse_slots(stated[kind]) if kind in stated else None for kind in (_SLOTS, _MAX_SLOTS))
+    slots, most = (_parse_slots(stated[kind]) if kind in stated else None for kind in (_SLOTS_KEYS, _MAX_SLOTS_KEYS))
     if slots and most and slots > most:
         raise ValueError("it has more slots than max_slots")
-    return slots or most, stated.get(_USER, ""), stated.get(_SITE, "")
+    return slots or most, stated.get(_USER_KEYS, ""), stated.get(_SITE_KEYS, "")
 
 
 def _parse_slots(text: str) -> int:
@@ -184,7 +187,10 @@ def _parse_slots(text: str) -> int:
 
 
 def _expand(pattern: str, capacity: int) -> Iterator[str]:
-    """Yields the names that a pattern such as "n[08-10,12]" stands for. They are counted before the first is made."""
+    """Yields the host names that a pattern such as "n[08-10,12]" stands for.
+
+    Raises ValueError, before it generates any, if there would be more than `capacity`.
+    """
     user, at, address = pattern.rpartition("@")
     if re.fullmatch(r"\[[^\[\],]+\]", address):  # brackets around a whole address are those of IPv6
         parts = [user + at + address[1:-1]]

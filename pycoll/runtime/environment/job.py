@@ -18,8 +18,12 @@ BY_SLURM = "SLURM_PROCID"
 class Job:
     """This process's rank in a job, and the job's rendezvous address.
 
-    host, port: where rank 0 listens. launcher: the source of these values. id: unique to the job, or "".
-    root: the rank that listens in place of rank 0. inner: its listener's name behind a shared port, or "".
+    host, port: where rank 0 listens.
+    launcher: the source of these values, such as "SLURM_PROCID".
+    id: a string that is unique to the job, or "".
+    root: the rank that listens and acts as rank 0 in the rendezvous. It can differ from 0 when ranks join a running
+        job.
+    inner: the name of its listener behind a shared port, or "".
     """
 
     rank: int
@@ -42,13 +46,13 @@ class Job:
 def find_job(env: Mapping[str, str] = os.environ) -> Job | None:
     """Returns the job that the variables of a launcher other than MPI describe, or None if there are none.
 
-    Raises InvalidArgument where they are wrong, or contradict each other.
+    Raises InvalidArgument if the variables are invalid, or contradict each other.
     """
-    return _by_torchrun(env) or _by_kubeflow(env) or _by_indexed_job(env) or _by_slurm(env)
+    return _job_from_torchrun(env) or _job_from_kubeflow(env) or _job_from_kubernetes_index(env) or _job_from_slurm(env)
 
 
 def launchers_id(job: Job, env: Mapping[str, str] = os.environ) -> str:
-    """Returns the job id of a launcher that started all ranks, or "". Ranks of several Slurm steps have none."""
+    """Returns the job id of the torchrun or Slurm step that started all of the job's ranks, or "" if none did."""
     if (run := env.get("TORCHELASTIC_RUN_ID", "none")) != "none" and env.get("WORLD_SIZE") == str(job.size):
         return f"torchrun {run}"
     step = env.get("SLURM_PROCID"), env.get("SLURM_STEP_NUM_TASKS")
@@ -67,7 +71,7 @@ def job_at(rank: int, size: int, address: str) -> Job:
     return Job(rank, size, host.strip("[]"), int(port), "the arguments")
 
 
-def _by_torchrun(env: Mapping[str, str]) -> Job | None:
+def _job_from_torchrun(env: Mapping[str, str]) -> Job | None:
     """Reads RANK and WORLD_SIZE, as set by torchrun, `pycoll run`, torch.multiprocessing or the user."""
     if not all(name in env for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")):
         return None
@@ -80,7 +84,7 @@ def _by_torchrun(env: Mapping[str, str]) -> Job | None:
     return Job(number_in(env, "RANK"), size, env["MASTER_ADDR"], number_in(env, "MASTER_PORT"), BY_RANK)
 
 
-def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
+def _job_from_kubeflow(env: Mapping[str, str]) -> Job | None:
     """Reads the node variables that Kubeflow's trainer sets for torchrun, if each node has one process."""
     if not all(name in env for name in ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR")):
         return None
@@ -96,7 +100,7 @@ def _by_kubeflow(env: Mapping[str, str]) -> Job | None:
     )
 
 
-def _by_indexed_job(env: Mapping[str, str]) -> Job | None:
+def _job_from_kubernetes_index(env: Mapping[str, str]) -> Job | None:
     """Reads a Kubernetes Indexed Job, whose host names end with the index and whose manifest sets WORLD_SIZE."""
     if "JOB_COMPLETION_INDEX" not in env or "WORLD_SIZE" not in env:
         return None
@@ -106,7 +110,7 @@ def _by_indexed_job(env: Mapping[str, str]) -> Job | None:
     return Job(index, number_in(env, "WORLD_SIZE"), first, number_in(env, "MASTER_PORT", PORT), "JOB_COMPLETION_INDEX")
 
 
-def _by_slurm(env: Mapping[str, str]) -> Job | None:
+def _job_from_slurm(env: Mapping[str, str]) -> Job | None:
     """Reads the variables of an srun step, which the batch script itself does not have."""
     if not all(name in env for name in ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_NODELIST")):
         return None

@@ -21,7 +21,7 @@ def is_short(secret: str) -> bool:
 
 @functools.cache
 def warn_of_short_secret(secret: str, source: str = "PYCOLL_SECRET") -> None:
-    """Warns once if the secret is short. A handshake or a certificate is enough to test guesses offline."""
+    """Warns once if the secret is short, since an attacker with a handshake or a certificate can guess it offline."""
     if is_short(secret):
         log.warning(
             "%s is too short (under %d characters), and whoever guesses it can join the job and run code in it; "
@@ -33,7 +33,10 @@ def warn_of_short_secret(secret: str, source: str = "PYCOLL_SECRET") -> None:
 
 
 def is_secure() -> bool:
-    """Whether the job is secure, which setting PYCOLL_IDENTITY implies. Raises InvalidArgument."""
+    """Whether the job is secure, that is, uses TLS with certificates: PYCOLL_SECURE is on, or PYCOLL_IDENTITY is set.
+
+    Raises InvalidArgument if PYCOLL_SECURE is invalid, or is off although PYCOLL_IDENTITY is set.
+    """
     if variables.flag("PYCOLL_SECURE") is False and secured_by():
         raise InvalidArgument("init: PYCOLL_SECURE is off and PYCOLL_IDENTITY is set, wanted one of the two")
     return bool(secured_by())
@@ -48,9 +51,9 @@ def clear_key(*, joins: bool) -> Key:
 
 
 def job_key() -> Key:
-    """Returns the job's key, with a guard if the job is secure.
+    """Returns the job's key from the environment. In a secure job, its `guard` holds the certificates and the policy.
 
-    Raises InvalidArgument, and TransportError if a secure job finds no OpenSSL.
+    Raises InvalidArgument for invalid security settings or files, and TransportError if a secure job finds no OpenSSL.
     """
     join = variables.items("PYCOLL_JOIN")
     key = clear_key(joins=bool(join))

@@ -36,7 +36,7 @@ def mpi_size() -> int | None:
 
 
 def mpi_rank() -> int | None:
-    """Returns this process's rank according to an MPI's launcher, which may have started only an ancestor."""
+    """Returns the rank that an MPI launcher has set, or None. This process may have inherited it from an ancestor."""
     return next((int(os.environ[name]) for name in ancestors.MPI_RANKS if os.environ.get(name, "").isdecimal()), None)
 
 
@@ -85,7 +85,8 @@ def inner_launcher() -> str:
 def starting_mpi() -> str | None:
     """Returns mpi_launcher() if the ranks are to rendezvous through that MPI, and else None.
 
-    The ranks of an inner launcher do without MPI, as do those of srun whose MPI pycoll cannot load.
+    It is None for the ranks of a nested launcher, such as torchrun under mpirun, and for those of srun if pycoll cannot
+    load its MPI.
     """
     if not (by_mpi := mpi_launcher()) or inner_launcher():
         return None
@@ -155,7 +156,7 @@ def is_launched() -> bool:
 
 
 #: Variables in which launchers say how many ranks they have started, also those whose ranks init() cannot join.
-_SIZES = (
+_WORLD_SIZE_VARIABLES = (
     *("WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "MV2_COMM_WORLD_SIZE", "SLURM_STEP_NUM_TASKS", "SLURM_NTASKS"),
     *("FLUX_JOB_SIZE", "JSM_NAMESPACE_SIZE"),
 )
@@ -173,7 +174,7 @@ def refuse_to_be_alone() -> None:
     """
     if os.environ.get("WORLD_SIZE") == "1":
         return
-    found = next((name for name in _SIZES if os.environ.get(name, "1") not in ("", "0", "1")), None)
+    found = next((name for name in _WORLD_SIZE_VARIABLES if os.environ.get(name, "1") not in ("", "0", "1")), None)
     found = found or later_rank()
     if found is None:
         return
@@ -196,7 +197,7 @@ def refuse_mpi_alone() -> None:
 
 
 def mpi4py_initialized() -> bool:
-    """True if this program has imported mpi4py's MPI, so that MPI is up already."""
+    """Whether this program has imported mpi4py.MPI, which by default initializes MPI."""
     return "mpi4py.MPI" in sys.modules
 
 
@@ -226,15 +227,15 @@ _LEAST_FINALIZE_SECONDS = 30.0
 
 _link: Any | None = None  # the link of all ranks
 _links: list[Any] = []  # all links that this process has made, in order
-_is_running = False  # MPI is running, as far as pycoll has seen.
-_is_incomplete = False  # Some rank did not come when a link was made.
+_is_mpi_initialized = False  # MPI is running, as far as pycoll has seen.
+_has_incomplete_link = False  # Some rank did not come when a link was made.
 _has_lost_ranks = False  # Ranks were lost, and the others went on.
 _finalize_seconds = _LEAST_FINALIZE_SECONDS
 
 
 def is_mpi_running() -> bool:
     """Whether pycoll or mpi4py has initialized MPI in this process."""
-    return _is_running or mpi4py_size() > 1
+    return _is_mpi_initialized or mpi4py_size() > 1
 
 
 def is_single_threaded(mpi: Any) -> bool:
@@ -245,9 +246,9 @@ def is_single_threaded(mpi: Any) -> bool:
 
 def initialize(mpi: Any) -> None:
     """Initializes MPI unless that has been done. Raises TransportError if this thread may not call it."""
-    global _is_running
+    global _is_mpi_initialized
     mpi.initialize()
-    _is_running = True
+    _is_mpi_initialized = True
     state = mpi.state()
     if state.is_finalized:
         raise TransportError("init: the program has finalized MPI, wanted it running; start pycoll before MPI_Finalize")
@@ -259,11 +260,11 @@ def initialize(mpi: Any) -> None:
 
 
 def _new_link(mpi: Any, handle: int, settings: Settings) -> Any:
-    global _finalize_seconds, _is_incomplete
+    global _finalize_seconds, _has_incomplete_link
     _finalize_seconds = max(_finalize_seconds, settings.timeout)  # A profiler writes its report in MPI_Finalize.
-    _is_incomplete = True
+    _has_incomplete_link = True
     _links.append(mpi.Link(handle, settings.timeout, limits_of(settings, "mpi")))
-    _is_incomplete = False
+    _has_incomplete_link = False
     return _links[-1]
 
 
@@ -277,7 +278,7 @@ def world_link(mpi: Any, settings: Settings) -> Any:
 
 
 def has_world_link() -> bool:
-    """Whether world_link() has made its link, which is the same on all ranks."""
+    """Whether world_link() has already created the link of MPI's world. The answer is the same on all ranks."""
     return _link is not None
 
 
@@ -319,15 +320,16 @@ def note_loss() -> None:
 def finalize(healthy: bool, failed: bool) -> None:
     """Schedules MPI_Finalize for after Python's exit, once all ranks have exited, if pycoll initialized MPI.
 
-    healthy: this rank's program has ended normally, and can wait for the others. failed: a failure has been reported.
+    healthy: this rank's program has ended normally, so it can wait for the other ranks.
+    failed: a failure has been reported already, so no warning is printed about finalizing.
     """
-    if _is_running:
+    if _is_mpi_initialized:
         warns = not (failed or _has_lost_ranks) and log.isEnabledFor(logging.WARNING)
-        load_mpi().end_at_exit(healthy and not _is_incomplete, _finalize_seconds, warns)
+        load_mpi().end_at_exit(healthy and not _has_incomplete_link, _finalize_seconds, warns)
 
 
 def finalize_in_fork(healthy: bool, failed: bool) -> None:
     """Finalizes MPI at once, since a forked child runs no exit handlers. The arguments are those of finalize()."""
     finalize(healthy, failed)
-    if _is_running:
+    if _is_mpi_initialized:
         load_mpi().end()

@@ -13,14 +13,16 @@ FASTEST = 4096 * _MBIT  # Faster links get the same algorithms, and a short prob
 # one can multiply its bytes.
 _ASSUMED_RATE = 16 * _MBIT
 # A probe reads less than the nominal rate. This keeps 10, 20, 50, 100, 200 and 1000 Mbit/s away from a boundary.
-_ROUNDING = 2.4
+_RATE_ROUNDING_FACTOR = 2.4
 _LONGEST_TRIP = 60.0  # seconds
 
 
 class LinkSpeed(NamedTuple):
     """The bandwidth and latency of a link.
 
-    rate: bytes a second. round_trip: seconds, without queues. is_lower_bound: the link may be many times as fast.
+    rate: bytes per second.
+    round_trip: seconds, without queueing delay.
+    is_lower_bound: the true rate may be many times higher.
     """
 
     rate: float
@@ -29,15 +31,18 @@ class LinkSpeed(NamedTuple):
 
     @staticmethod
     def rounded(rate: float, round_trip: float, window: float = math.inf) -> LinkSpeed:
-        """Returns a speed rounded so coarsely that runs on one network agree.
+        """Returns a speed that is rounded so coarsely that repeated measurements of one network give the same result.
 
         The rate becomes a power of four Mbit/s, and the round trip is rounded down to a power of two ms.
-        rate: 0 if it could not be measured. window: the bytes that the probe is sure to have had in flight.
+
+        rate: bytes per second, or 0 if it could not be measured.
+        window: the bytes that the measurement is sure to have had in flight. If rate * round_trip exceeds it, the rate
+            may have been limited by TCP's window, and counts as a lower bound.
         """
         trip = rounded_trip(round_trip)
         if not rate:
             return LinkSpeed(_ASSUMED_RATE, trip, True)
-        power = math.floor(math.log(min(rate, FASTEST) / _MBIT * _ROUNDING, 4))
+        power = math.floor(math.log(min(rate, FASTEST) / _MBIT * _RATE_ROUNDING_FACTOR, 4))
         rounded = 4.0 ** max(power, -1) * _MBIT
         return LinkSpeed(rounded, trip, rounded == FASTEST or (rate * round_trip > window and trip > 0))
 
@@ -55,7 +60,10 @@ class LinkSpeed(NamedTuple):
 
 
 class PinnedSpeed(LinkSpeed):
-    """A speed that PYCOLL_LINK sets. inside: the link inside this host's site, which may differ from site to site."""
+    """A link speed that the user has set in PYCOLL_LINK, instead of a measured one.
+
+    inside: the speed inside this host's site, which may differ from site to site.
+    """
 
     inside = LinkSpeed(FASTEST, 0.0, True)
 

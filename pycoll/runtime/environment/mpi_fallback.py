@@ -24,7 +24,7 @@ _has_warned = False  # A slow network has been warned of.
 def why_no_mpi(settings: Settings) -> str:
     """Returns "reason; remedy" if MPI cannot be used, and else "".
 
-    Raises TransportError instead if the user has asked for MPI.
+    Raises TransportError instead if the user has asked for MPI, by the transport "mpi" or by PYCOLL_LIBMPI.
     """
     if settings.transport != "mpi" and mpi_task.is_used_up():
         return "a forked process has initialized MPI in this one's place; set PYCOLL_TRANSPORT=tcp in that process"
@@ -85,8 +85,8 @@ def warn_of_slow_network(settings: Settings, transport: str) -> None:
         return
     adapters = ", ".join(fast_adapters())
     if transport == "tcp":
-        is_chosen = settings.key.guard or settings.avoids_mpi or _has_address(settings)
-        by_mpi = launcher.starting_mpi() or (launcher.mpi_launcher() and _by_srun())
+        is_chosen = settings.key.guard or settings.avoids_mpi or _has_explicit_address(settings)
+        by_mpi = launcher.starting_mpi() or (launcher.mpi_launcher() and _is_started_by_srun())
         if (adapters or (by_mpi and not is_chosen)) and (why := _why_tcp(settings)):
             _warn_once(f"using TCP between hosts{f' and not {adapters}' if adapters else ''}, because {why}")
     elif adapters and not open_adapters() and lacks_rdma(used := describe_mpi()):
@@ -95,31 +95,31 @@ def warn_of_slow_network(settings: Settings, transport: str) -> None:
         _warn_once(f"MPI ({used}) does not use {adapters}; {remedy}")
 
 
-def _by_srun() -> bool:
+def _is_started_by_srun() -> bool:
     return (job := find_job()) is not None and job.launcher == BY_SLURM
 
 
-def _has_address(settings: Settings) -> bool:
+def _has_explicit_address(settings: Settings) -> bool:
     return settings.job is not None and settings.job.launcher == "the arguments"
 
 
 def _why_tcp(settings: Settings) -> str:
-    """Returns "reason; remedy" for the use of TCP.
+    """Returns why the job uses TCP instead of MPI, as "reason; remedy".
 
-    It returns "" if MPI has started the ranks and can be loaded, since the MPI link then gives the reason.
+    It returns "" if MPI has started the ranks and can be loaded, since make_group() then warns with the reason.
     """
     env = os.environ
     if settings.key.guard:
         return "the job is secure and MPI does not encrypt; PYCOLL_TRANSPORT=tcp accepts that"
     if settings.avoids_mpi:
         reason, remedy = "MPI does not encrypt", "pass --launcher mpi --ulfm off"
-    elif _has_address(settings):
+    elif _has_explicit_address(settings):
         reason, remedy = "init() was given an address", "start the ranks with mpirun and leave the address out"
     elif launcher.by_torchrun():
         reason, remedy = "torchrun started the ranks", "start them with mpirun or srun --mpi=pmix"
     elif launcher.mpi_launcher():
         reason, _, remedy = why_no_mpi(settings).rpartition("; ")
-        if _by_srun() and launcher.mpi_launcher() == MPICH and OPEN_MPI in built_for():
+        if _is_started_by_srun() and launcher.mpi_launcher() == MPICH and OPEN_MPI in built_for():
             remedy = f"pass --mpi=pmix for Open MPI, or for MPICH {remedy}"
     elif "PYCOLL_RUN_DIR" in env:
         reason, remedy = "pycoll run started the ranks by ssh", "pass --launcher mpi --ulfm off, and no --elastic"

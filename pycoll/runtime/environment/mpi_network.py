@@ -1,6 +1,6 @@
-"""Says which MPI runs in this process and which network it has selected, and whether the machine has a fast one.
+"""Says which MPI runs in this process and which network it has selected, and whether the machine has a fast network.
 
-MPI has no call for that. What a library does not reveal is left out, never guessed.
+MPI has no standard call that names its network. What a library does not reveal is left out, never guessed.
 """
 
 import ctypes
@@ -59,12 +59,12 @@ def _open_mpi_network(library: Library) -> str:
 
     layer = components("pml", "v", "monitoring")  # These two only wrap another.
     if layer == "cm":
-        return f"cm:{_with_detail(components('mtl'))}"
+        return f"cm:{_describe_layer(components('mtl'))}"
     idle = "" if open_adapters() else "uct"  # It stays open although it has found no adapter.
     alias = "" if library.version.startswith("4.") else "vader"  # Open MPI 5 also lists sm under its former name.
     if layer == "ob1" and (transports := components("btl", "self", idle, alias)):
         return f"ob1 over {transports}"
-    return _with_detail(layer)
+    return _describe_layer(layer)
 
 
 def _control_variables(library: Library) -> Iterator[str]:
@@ -85,7 +85,7 @@ def _mpich_network(library: Library) -> str:
     if library.name == INTEL_MPI:  # It names no device, and by default starts its only module only between hosts.
         on_one_host = os.environ.get("MPI_LOCALNRANKS", "") == os.environ.get("PMI_SIZE")
         fabrics = os.environ.get("I_MPI_FABRICS") or ("shm" if on_one_host else "ofi")
-        return "shm" if fabrics == "shm" else _with_detail("ofi", os.environ.get("I_MPI_OFI_PROVIDER", ""))
+        return "shm" if fabrics == "shm" else _describe_layer("ofi", os.environ.get("I_MPI_OFI_PROVIDER", ""))
     if not (built := re.search(r"Device:\s*(\w+):(.+)", library.details)):
         return ""
     device, modules = built[1], re.findall(r"\w+", built[2])
@@ -96,14 +96,14 @@ def _mpich_network(library: Library) -> str:
     named = next((module for name in names if (module := os.environ.get(name, "").lower()) in modules), "")
     if not named and len(modules) > 1 and Path("/etc/mpich.conf").exists():  # The file may name one.
         return device
-    return f"{device}:{_with_detail(named or modules[0])}"
+    return f"{device}:{_describe_layer(named or modules[0])}"
 
 
-def _with_detail(layer: str, provider: str = "") -> str:
-    """Returns the name of MPI's network layer, for UCX and libfabric with the provider or the open RDMA devices.
+def _describe_layer(layer: str, provider: str = "") -> str:
+    """Returns the name of MPI's network layer, adding for UCX and libfabric the provider or the open RDMA devices.
 
-    These two cannot be asked what they chose. But FI_PROVIDER may allow only one provider, and RDMA needs an open
-    device.
+    UCX and libfabric cannot be asked which network they chose. But FI_PROVIDER may allow only one provider, and RDMA
+    needs an open device.
     """
     if layer not in ("ucx", "ofi"):
         return layer

@@ -1,11 +1,11 @@
-"""Decides whether a child of an MPI launcher's task may initialize MPI in the task's place.
+"""Decides whether the child of a process that mpirun or srun started (a "task") may initialize MPI in its place.
 
 A task can initialize MPI only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries one
 after another, so a forked child leaves a marker file, which tells the task's later processes not to use MPI.
 
 The child needs PMIx or must be a fork, torchrun must have no --max-restarts, and the parent must not have loaded MPI.
-PYCOLL_TRANSPORT=mpi skips these checks. A fork under `pycoll run` gets no MPI with --ulfm off or --transport tcp, or
-if MPICH spans several hosts.
+PYCOLL_TRANSPORT=mpi skips these checks. A fork under `pycoll run` gets no MPI with --ulfm off or --transport tcp, or if
+MPICH spans several hosts.
 """
 
 import os
@@ -16,7 +16,7 @@ from . import ancestors, launcher
 
 
 def can_start_mpi(transport: str) -> bool:
-    """Whether this child process may initialize MPI for its task.
+    """Whether this child process may initialize MPI in place of the process that mpirun or srun started.
 
     It may not if its parent or a restarted process might also do so. transport: the value of PYCOLL_TRANSPORT.
     """
@@ -38,7 +38,10 @@ def can_start_mpi(transport: str) -> bool:
 
 
 def mark_used() -> None:
-    """Leaves a marker file if this process is a fork, just before it initializes MPI."""
+    """If this process is a fork, leaves a marker file that tells later processes of its MPI rank not to use MPI.
+
+    Call it just before initializing MPI.
+    """
     if ancestors.is_fork() and (file := _marker_file()):
         file.touch()
 
@@ -49,7 +52,10 @@ def is_used_up() -> bool:
 
 
 def _marker_file() -> Path | None:
-    """Returns the path of this task's marker, in a folder that the launcher removes, or None without one."""
+    """Returns the path of the file that marks this MPI rank as initialized, or None if there is no folder for it.
+
+    The folder is one that the launcher removes when the job ends.
+    """
     folder = os.environ.get("PMIX_SERVER_TMPDIR") or os.environ.get("PYCOLL_RUN_DIR", "")
     name = f"pycoll-mpi.{os.environ.get('PMIX_NAMESPACE', '')}.{launcher.mpi_rank()}"
     return Path(folder, name) if os.access(folder, os.W_OK) else None

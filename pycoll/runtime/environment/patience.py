@@ -11,7 +11,10 @@ _SURVIVOR_TIMEOUT = 2.5  # seconds that a majority waits before it continues wit
 
 
 class Limits(NamedTuple):
-    """A link's timeouts: the seconds until a rank's silence is reported, and until the rank counts as lost."""
+    """The failure-detection timeouts of a TCP or MPI link.
+
+    suspicion: seconds until a rank's silence is reported. patience: seconds until a silent rank counts as lost.
+    """
 
     suspicion: float
     patience: float
@@ -20,8 +23,10 @@ class Limits(NamedTuple):
 class Patience(NamedTuple):
     """The failure-detection timeouts of a group that continues after losing ranks.
 
-    stopped: seconds until a stopped process on this node counts as lost. silent: the same for a remote rank without
-    heartbeats. needs_quorum: a partition without a quorum waits for the other ranks until its operation times out.
+    stopped: seconds until a stopped process on this node counts as lost.
+    silent: seconds until a remote rank that sends no heartbeats counts as lost.
+    needs_quorum: after a network partition, a side without a quorum waits for the other ranks until its operation times
+        out.
     """
 
     stopped: float
@@ -47,7 +52,7 @@ def patience_of(settings: Settings, transport: str) -> Patience:
 def _user_timeout(settings: Settings, transport: str) -> float | None:
     """Returns the heartbeat timeout that the user has set, or None.
 
-    Over MPI it has a minimum, because liveness is checked too rarely there for a short one.
+    Over MPI it is raised to a minimum, because liveness is checked too rarely there for a short timeout.
     """
     if settings.heartbeat and transport == "mpi":
         return max(settings.heartbeat, _SUSPICION_SECONDS["mpi"])

@@ -12,11 +12,12 @@ _HIGHEST_PORT = 65535
 
 @dataclass(frozen=True)
 class PortSettings:
-    """The settings of a shared port.
+    """The settings of a shared port, which is one TCP port for all listeners of a process.
 
-    ports: the range from which a process takes one; port 0 lets the system choose. host: the address to announce; ""
-    stands for the machine's own. shift: the external port minus the internal one. interface: the same as for the
-    transports.
+    ports: the range from which a process takes one port; port 0 lets the system choose.
+    host: the address to announce to other ranks; "" stands for the machine's own.
+    shift: the external (forwarded) port minus the local one.
+    interface: the network interfaces to listen on, with commas; "" is all.
     """
 
     ports: range

@@ -41,7 +41,10 @@ def publish(join_address: str) -> None:
 
 
 def note_member(number: int | None) -> None:
-    """Records this rank's member number, which may differ from the launcher's rank. None means it is about to join."""
+    """Records this rank's member number in the job, which may differ from the rank that the launcher gave it.
+
+    None means that the process is about to join a running job, and has no number yet.
+    """
     _write("member", "" if number is None else str(number))
 
 
@@ -59,9 +62,10 @@ def note_change(own: int, lost: Iterable[int], joined: Iterable[int]) -> None:
 
 
 def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> Iterator[Report]:
-    """Yields the state of each of these ranks, and then all membership changes.
+    """Yields a Report of the state of each of `ranks`, and then one for each member that was lost or has joined.
 
-    first: the ranks that were started with the job.
+    Ranks that have not reached init() yield nothing, unless they were started later and are yet to join.
+    folder: where the ranks write their files. first: the ranks that were started with the job, and not later.
     """
     words = {state.value: state.name.lower() for state in State}
     for rank in ranks:
@@ -78,7 +82,7 @@ def reports_of(folder: Path, ranks: Iterable[int], first: Collection[int]) -> It
 
 
 def member_of(folder: Path, rank: int) -> int:
-    """Returns the member number of the launcher's rank."""
+    """Returns the member number recorded by the process that `pycoll run` started as `rank`, or else `rank`."""
     return int(_read_or_empty(folder / f"member.{rank}") or rank)
 
 
@@ -93,7 +97,10 @@ def error_of(folder: Path, rank: int) -> str:
 
 
 def own_file(kind: str) -> Path | None:
-    """Returns this rank's file of that kind, or None unless `pycoll run` has started the rank."""
+    """Returns the path of this rank's report file, or None unless `pycoll run` has started the rank.
+
+    kind: the start of the file's name, such as "state" or "error".
+    """
     folder, rank = os.environ.get("PYCOLL_RUN_DIR"), os.environ.get("PYCOLL_RUN_RANK")
     return Path(folder, f"{kind}.{rank}") if folder and rank else None
 

@@ -105,7 +105,7 @@ FROM_COMMAND = (
     "PYCOLL_RUN_JAX_PORT",
 )
 
-_LEVELS = ("debug", "info", "warning", "error", "critical", "notset")
+_LOG_LEVELS = ("debug", "info", "warning", "error", "critical", "notset")
 _LEVEL_SYNONYMS = {"warn": "warning", "fatal": "critical"}  # Python's logging knows them
 _TRANSPORTS = ("auto", "shm", "mpi", "tcp")
 _LONGEST_SILENCE = 1e8  # seconds, three years: the core adds multiples of it to a clock of nanoseconds
@@ -116,31 +116,31 @@ class Settings:
     """The settings of a communicator.
 
     transport: "auto", "shm", "mpi" or "tcp".
-    algo: a name or None.
-    rules: the tuning table.
+    algo: the collective algorithm that PYCOLL_ALGO names, or None.
+    rules: the table of fastest algorithms from `pycoll tune`.
     timeout: seconds that an operation may take.
     heartbeat: seconds without a heartbeat until a rank counts as lost; None: the default of patience.py.
     interface: names of the network interfaces for TCP, with commas; "": any.
-    interfaces: those across which data are striped.
+    interfaces: the network interfaces across which data are striped.
     spreads: also stripe across the interfaces in `interface` that all ranks have.
     key: the job's key.
     join: addresses of members of a running job that this process is to join.
     weight: this rank's votes in the quorum after a network partition.
-    job: the rendezvous address, at which restarted ranks find the job.
+    job: the launcher's rank and rendezvous address, at which restarted ranks find the job.
     join_port: the port of this rank's join server before it rejoined.
-    ports: the settings of its shared port, if any.
-    job_id: the id that the user gave.
+    ports: the settings of this process's shared port (PYCOLL_PORT, PYCOLL_ADDRESS), if any.
+    job_id: PYCOLL_JOB_ID, which tells apart jobs that use the same rendezvous address.
     directed: `join` comes from a redirect at the rendezvous address.
     expects_losses: the job continues when a rank is lost, so the timeouts for a silent or stopped rank are shorter.
-    later_timeout: what replaces `timeout` once the group is made, if anything does.
+    later_timeout: the timeout that replaces `timeout` once the group is made, or 0.
     tentative: the group may be discarded unused, so closing a new TCP link does not wait for its data to arrive.
     lossless: "on", "off" or "auto", if the user has chosen a mode of lossless compression.
     cuda_mpi: whether to pass CUDA memory to MPI; None: only if MPI reports that it is CUDA-aware.
-    refusal: the error in these settings, or "", which make_group() raises on all ranks.
+    refusal: the error message if these settings are invalid, or "". make_group() raises it on all ranks.
     warning: a message that make_group() logs on rank 0, or "".
     invariant: sums use a fixed order of additions (PYCOLL_INVARIANT).
-    site, sites, site_speedup: see sites.py.
-    message_buffer: bytes that a rank holds of messages that have no receive yet.
+    site, sites, site_speedup: PYCOLL_SITE, and the hosts and the speed ratio in PYCOLL_SITES; see sites.py.
+    message_buffer: how many bytes of messages a rank buffers before matching receives are posted.
     speed: the link speed, if PYCOLL_LINK sets it.
     avoids_mpi: an MPI has started the ranks, but the user has not chosen it to carry data between machines.
     """
@@ -257,13 +257,13 @@ class Settings:
 
 def set_up_logging() -> None:
     """Applies PYCOLL_LOG and PYCOLL_LOG_FORMAT. Raises InvalidArgument."""
-    if level := variables.choice("PYCOLL_LOG", _LEVELS, _LEVEL_SYNONYMS):
+    if level := variables.choice("PYCOLL_LOG", _LOG_LEVELS, _LEVEL_SYNONYMS):
         log.setLevel(level.upper())
     set_format(variables.choice("PYCOLL_LOG_FORMAT", FORMATS) or "text")
 
 
 def refusal_of(name: str) -> str:
-    """Returns the error message for a setting in REMOVED, or "" if that is unset or switched off."""
+    """Returns the error message for a variable that pycoll has removed, or "" if it is unset or switched off."""
     if variables.text(name).lower() in ("", "0", "false", "off", "no", "none"):
         return ""
     return f"{name} is set, but pycoll has removed this setting; {REMOVED[name]}"

@@ -1,4 +1,7 @@
-"""The sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all."""
+"""Reads the sites that a user names, by PYCOLL_SITE on each host or by PYCOLL_SITES for all.
+
+A site is a set of hosts with no slow link between them, such as one data centre.
+"""
 
 import math
 import re
@@ -14,7 +17,7 @@ from ...base.logger import log
 from ...errors import InvalidArgument
 
 Listed = tuple[tuple[str, ...], ...]
-_SPEEDUP = "/speedup="
+_SPEEDUP_SEPARATOR = "/speedup="
 _FEW_HOSTS = 16  # pattern::kFewRanks
 
 
@@ -22,7 +25,7 @@ def listed_sites(text: str) -> Listed:
     """Parses PYCOLL_SITES into the host names, addresses or ranks of each site. Raises InvalidArgument."""
     if not text:
         return ()
-    hosts = text.lower().partition(_SPEEDUP)[0]
+    hosts = text.lower().partition(_SPEEDUP_SEPARATOR)[0]
     sites = tuple(map(_entries, hosts.split("/")))
     words = [word.strip() for word in re.split("[,/]", hosts)]
     if "" in words or all(len(set(each)) < len(each) for each in (words, list(chain(*sites)))):
@@ -31,13 +34,15 @@ def listed_sites(text: str) -> Listed:
 
 
 def listed_speedup(text: str) -> int:
-    """Returns how many times faster links are inside sites, or 0 if PYCOLL_SITES does not say.
+    """Returns how many times faster links are inside sites than between them, from "/speedup=N" in PYCOLL_SITES.
 
-    Raises InvalidArgument.
+    Returns 0 if that is not given. Raises InvalidArgument if N is not a positive integer.
     """
-    _, is_given, factor = text.lower().partition(_SPEEDUP)
+    _, is_given, factor = text.lower().partition(_SPEEDUP_SEPARATOR)
     if is_given and not re.fullmatch(r"[1-9][0-9]{0,8}", factor):
-        raise InvalidArgument(f'PYCOLL_SITES is "{text}", wanted a whole factor at its end, as in a,b/c,d{_SPEEDUP}4')
+        raise InvalidArgument(
+            f'PYCOLL_SITES is "{text}", wanted a whole factor at its end, as in a,b/c,d{_SPEEDUP_SEPARATOR}4'
+        )
     return int(factor or 0)
 
 
@@ -62,7 +67,11 @@ def own_entries(listed: Listed, *ranks: int) -> list[str]:
 
 
 def own_site(name: str, listed: Listed, rank: int) -> str:
-    """Returns the name of this rank's site, or "" if no setting names it. Unlisted hosts form one further site."""
+    """Returns the name of this rank's site, or "" if no setting names it.
+
+    name: PYCOLL_SITE, which takes precedence.
+    listed: the parsed PYCOLL_SITES. Hosts that it does not list form one further site.
+    """
     if name or not listed:
         return name
     own = own_entries(listed, rank)
@@ -70,7 +79,10 @@ def own_site(name: str, listed: Listed, rank: int) -> str:
 
 
 def warn_of_unmatched(listed: Listed, matched: set[str]) -> None:
-    """Warns of unused and repeated entries in PYCOLL_SITES. matched: those that match a host or a rank of the job."""
+    """Warns of entries in PYCOLL_SITES that match nothing, or occur in several sites.
+
+    matched: the entries that match a host or a rank of the job.
+    """
     counts = Counter(entry for site in listed for entry in dict.fromkeys(site))
     if unused := [entry for entry in counts if entry not in matched]:
         log.warning(
@@ -103,11 +115,13 @@ def _quoted(names: list[str]) -> str:
 
 
 def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[int], speedup: float = math.inf) -> str:
-    """Formats these sites as a "PYCOLL_SITES=..." setting that reproduces them.
+    """Formats the ranks' sites as a "PYCOLL_SITES=..." setting that reproduces them.
 
-    It lists host names, or ranks if a host name occurs in several sites. The speedup is appended if it is finite,
-    unless the job is small and only one or two single hosts lie outside the largest site, since no codec then depends
-    on it.
+    It lists host names, or ranks if a host name occurs in several sites.
+
+    site_of, hosts, ranks: each rank's site index, host name and number.
+    speedup: how many times faster links are inside sites. It is appended if it is finite, unless the job is small and
+        only one or two single hosts lie outside the largest site, since no codec then depends on it.
     """
     has_unique_names = len(set(zip(site_of, hosts, strict=True))) == len(set(hosts))
     sites: dict[int, dict[str, None]] = {}
@@ -115,5 +129,5 @@ def setting_for(site_of: Sequence[int], hosts: Sequence[str], ranks: Sequence[in
         sites.setdefault(site, {})[name] = None
     *smaller, largest = sorted(map(len, sites.values()))
     has_only_slow_hosts = smaller in ([1], [1, 1]) and largest + len(smaller) <= _FEW_HOSTS
-    end = "" if has_only_slow_hosts or math.isinf(speedup) else f"{_SPEEDUP}{speedup:.0f}"
+    end = "" if has_only_slow_hosts or math.isinf(speedup) else f"{_SPEEDUP_SEPARATOR}{speedup:.0f}"
     return "PYCOLL_SITES=" + "/".join(",".join(names) for names in sites.values()) + end

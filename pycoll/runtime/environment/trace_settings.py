@@ -16,11 +16,16 @@ if TYPE_CHECKING:
 class TraceSettings:
     """The settings of a process's tracing and monitoring.
 
-    events: the capacity of a communicator's event ring. timeline: the file written at the job's end. metrics: the host
-    and first port for Prometheus. flight_dir: None means the user's cache. run_dir: the folder of the `pycoll run` that
-    started the rank. breakdown: that command wants a breakdown of the time. interface, ports: the same as for the
-    transports. metrics_key: the key whose guard protects the metrics, unless they are public. monitors: whether
-    monitoring is on (PYCOLL_MONITOR).
+    events: the capacity of a communicator's ring buffer of trace events.
+    timeline: the timeline file to write at the job's end, or None.
+    metrics: the host and first port at which to serve Prometheus metrics, or None.
+    flight_dir: the folder for flight records; None means the user's cache.
+    flight_prefix: the backend name in flight records, for torch's fr_trace.
+    run_dir: the folder of the `pycoll run` that started the rank.
+    breakdown: `pycoll run` has asked for a breakdown of where the time went.
+    interface, ports: the network interfaces and the shared port to listen on, as in Settings.
+    metrics_key: a secure job's key, with which the metrics are served over mutual TLS; None serves plain HTTP.
+    monitors: whether monitoring is on (PYCOLL_MONITOR).
     """
 
     events: int = 4000

@@ -21,7 +21,10 @@ Rule = tuple[str, str, int, int, str, bool]
 
 
 def rules_over(transport: str, rules: list[Rule]) -> list[tuple[str, bool, int, int, str, bool]]:
-    """Returns a transport's rules in the core's form, with a flag for shared memory instead of the transport's name."""
+    """Returns the tuning table's rows for one transport, in the C++ core's form.
+
+    That form has a flag for shared memory in place of the transport's name.
+    """
     return [(kind, over == "shm", *rest) for kind, over, *rest in rules if over == transport]  # type: ignore[misc]
 
 
@@ -31,7 +34,10 @@ def algorithm_names() -> tuple[str, ...]:
 
 
 def load_rules(path: Path) -> list[Rule]:
-    """Returns the measured table in a file, or an empty list if there is none."""
+    """Returns the rows of the tuning table in a file, or an empty list if there is no such file.
+
+    Raises InvalidArgument if the file is damaged or from a later release.
+    """
     try:
         if not path.is_file():
             return []
@@ -51,14 +57,17 @@ def load_rules(path: Path) -> list[Rule]:
 
 
 def check_table_version(operation: str, path: Path, table: Any) -> None:
-    """Raises InvalidArgument for the table of a later release, which is neither read nor replaced."""
+    """Raises InvalidArgument if a later release wrote the tuning table, which must be neither read nor replaced."""
     version = table.get("version") if isinstance(table, dict) else None
     if isinstance(version, int) and version > VERSION:
         check_version(operation, path, version, VERSION)
 
 
 def rules_of(table: Any, is_intact: bool) -> list[Rule]:
-    """Returns a rule for each entry of a table from read_checked_json(). Raises ValueError with the cause."""
+    """Returns a Rule for each entry of a tuning table that read_checked_json() has parsed.
+
+    is_intact: the file's checksum matches. Raises ValueError if it does not, or if the table is malformed.
+    """
     if not isinstance(table, dict) or not isinstance(table.get("entries"), list):
         raise ValueError('it has no list of "entries", as a table of `pycoll tune` has')
     if table.get("version", VERSION) != VERSION:

@@ -1,6 +1,6 @@
-"""Reads variables of the environment as people write them: case and spaces do not matter, and blank means not set.
+"""Reads environment variables leniently: case and surrounding spaces do not matter, and blank means not set.
 
-Each function raises InvalidArgument with the variable's name.
+For an invalid value, each function raises InvalidArgument with the variable's name.
 """
 
 import os

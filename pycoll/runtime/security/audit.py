@@ -41,7 +41,7 @@ class _ChainEnd(NamedTuple):
 
 @dataclass
 class _RefusalRateLimit:
-    """The rate limit for logging refusals with one reason.
+    """The rate limit for logging refused connections that have the same reason.
 
     After the first few, refusals are only counted, and the counts are logged at intervals that double.
     """
@@ -54,7 +54,7 @@ class _RefusalRateLimit:
 
 
 def owner_of(path: Path) -> str:
-    """Returns the owner that a log's last writer has recorded; "" for a new log."""
+    """Returns the owner in an audit log's head file: a CA's fingerprint, or DRAWN. It is "" for a new log."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         return json.loads(form.head_of(path).read_bytes())["owner"] if path.stat().st_size else ""
     return ""
@@ -63,7 +63,8 @@ def owner_of(path: Path) -> str:
 class AuditLog:
     """A thread-safe writer of an audit log. Raises OSError if the file cannot be opened; later errors only warn.
 
-    owner: its authority's fingerprint, or DRAWN.
+    credentials: the certificate and key that sign the log.
+    owner: the fingerprint of the job's CA, or DRAWN if pycoll generated the job's key.
     """
 
     def __init__(self, path: Path, credentials: Credentials, owner: str = form.DRAWN) -> None:
@@ -76,11 +77,11 @@ class AuditLog:
         self._fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         self._writer = {"host": socket.gethostname(), "pid": self._pid}
         self._lock = threading.RLock()
-        self._pending: list[dict[str, Any]] = []
-        self._lost = 0  # events for which there was no room
-        self._batches: deque[float] = deque([-1.0], _MAX_BATCH_RATE)  # when the latest were written
+        self._pending_events: list[dict[str, Any]] = []
+        self._dropped_event_count = 0  # events for which there was no room
+        self._recent_batch_times: deque[float] = deque([-1.0], _MAX_BATCH_RATE)  # when the latest were written
         self._rate_limits: dict[str, _RefusalRateLimit] = {}
-        self._own_end: _ChainEnd | None = None
+        self._last_written_end: _ChainEnd | None = None
         self._logged_certificate: Any = None  # the certificate that the file has already
         self._has_warned = False
         with suppress(BlockingIOError):  # A writer that is stopped while it closes has the byte to itself.
@@ -89,8 +90,10 @@ class AuditLog:
     def record(self, event: str, **facts: Any) -> None:
         with self._lock:
             self._add(event, facts)
-            is_below_rate = len(self._batches) < _MAX_BATCH_RATE or time.monotonic() > self._batches[0] + 1
-            if is_below_rate or len(self._pending) % _EVENTS_PER_BATCH == 0:
+            is_below_rate = (
+                len(self._recent_batch_times) < _MAX_BATCH_RATE or time.monotonic() > self._recent_batch_times[0] + 1
+            )
+            if is_below_rate or len(self._pending_events) % _EVENTS_PER_BATCH == 0:
                 self._write()
 
     def record_refusal(self, reason: str, **facts: Any) -> None:
@@ -112,28 +115,31 @@ class AuditLog:
     def flush(self) -> None:
         """Writes pending events and counts of refusals. Call it a few times a second."""
         with self._lock:
-            self._count_refusals(time.monotonic())
-            if self._pending:
+            self._queue_refusal_counts(time.monotonic())
+            if self._pending_events:
                 self._write()
 
     def close(self) -> None:
-        """Closes the log. The last writer marks its checkpoint as final. In a forked child this does nothing."""
+        """Closes the log. In a forked child this does nothing.
+
+        If no other process has the log open, the last checkpoint line is marked as final.
+        """
         if os.getpid() != self._pid:
             return
         with self._lock:
             if self._fd >= 0:
-                self._count_refusals(float("inf"))
+                self._queue_refusal_counts(float("inf"))
                 self._write(closing=True)
                 os.close(self._fd)
                 self._fd = -1
 
     def _add(self, event: str, facts: dict[str, Any]) -> None:
-        if len(self._pending) < _MOST_PENDING:
-            self._pending.append({"time": now().isoformat(timespec="milliseconds"), "event": event} | facts)
+        if len(self._pending_events) < _MOST_PENDING:
+            self._pending_events.append({"time": now().isoformat(timespec="milliseconds"), "event": event} | facts)
         else:
-            self._lost += 1
+            self._dropped_event_count += 1
 
-    def _count_refusals(self, moment: float) -> None:
+    def _queue_refusal_counts(self, moment: float) -> None:
         for reason, flood in self._rate_limits.items():
             if flood.counted and moment >= flood.due:
                 self._add("refusals", {"reason": reason, "count": flood.counted})
@@ -152,11 +158,13 @@ class AuditLog:
                 time.sleep(0.001)
 
     def _write(self, *, closing: bool = False) -> None:
-        """Writes the pending events; those that cannot be written stay pending. When closing, the file stays locked
-        until it is closed."""
+        """Writes the pending events. Those that cannot be written stay pending.
+
+        closing: the file then stays locked until it is closed.
+        """
         if self._fd < 0:
             return
-        self._batches.append(time.monotonic())
+        self._recent_batch_times.append(time.monotonic())
         try:
             self._lock_byte(_APPEND_LOCK_BYTE, fcntl.LOCK_EX, _CLOSE_LOCK_SECONDS if closing else _LOCK_SECONDS)
             try:
@@ -179,7 +187,7 @@ class AuditLog:
         size, credentials = os.fstat(self._fd).st_size, self.credentials
         n, previous, _ = self._chain_end(size)
         lines = [] if not size or os.pread(self._fd, 1, size - 1) == b"\n" else [b"\n"]
-        for fields in [*self._pending, self._checkpoint(is_final)]:
+        for fields in [*self._pending_events, self._checkpoint_fields(is_final)]:
             body = form.body_of({"n": (n := n + 1)} | fields | {"writer": self._writer})
             if fields["event"] == "checkpoint":
                 body = form.signed(credentials.key, form.CHECKPOINT + previous, body)
@@ -189,19 +197,24 @@ class AuditLog:
         if os.write(self._fd, data) < len(data):
             os.ftruncate(self._fd, size)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        self._pending, self._lost, self._logged_certificate = [], 0, credentials.certificate
-        self._own_end = _ChainEnd(n, previous, size + len(data))
-        head = {"n": n, "last": previous.decode(), "size": size + len(data), "signer": self._signer()}
+        self._pending_events, self._dropped_event_count, self._logged_certificate = [], 0, credentials.certificate
+        self._last_written_end = _ChainEnd(n, previous, size + len(data))
+        head = {"n": n, "last": previous.decode(), "size": size + len(data), "signer": self._signer_serial()}
         head["owner"] = self._owner
         with replacing(form.head_of(self._path)) as draft:
             draft.write_bytes(form.signed(credentials.key, form.HEAD, form.body_of(head)) + b"}\n")
 
-    def _signer(self) -> str:
+    def _signer_serial(self) -> str:
         return f"{self.credentials.certificate.serial_number:x}"
 
-    def _checkpoint(self, is_final: bool) -> dict[str, Any]:
+    def _checkpoint_fields(self, is_final: bool) -> dict[str, Any]:
         fields = {"time": now().isoformat(timespec="milliseconds"), "event": "checkpoint", "version": form.VERSION}
-        fields |= {"events": len(self._pending), "lost": self._lost, "final": is_final, "signer": self._signer()}
+        fields |= {
+            "events": len(self._pending_events),
+            "lost": self._dropped_event_count,
+            "final": is_final,
+            "signer": self._signer_serial(),
+        }
         if self._logged_certificate != self.credentials.certificate:
             for name in ("certificate", "authority"):
                 fields[name] = form.text_of(getattr(self.credentials, name).public_bytes(DER))
@@ -219,7 +232,7 @@ class AuditLog:
         with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
             fields = json.loads(form.head_of(self._path).read_bytes())
             head = _ChainEnd(int(fields["n"]), fields["last"].encode(), int(fields["size"])) if size else None
-        known = [end for end in (self._own_end, head) if end]
+        known = [end for end in (self._last_written_end, head) if end]
         for end in known:
             tail = form.HASH_FIELD + end.hash + form.LINE_END
             if os.pread(self._fd, len(tail), max(end.size - len(tail), 0)) != tail:

@@ -1,4 +1,7 @@
-"""The lines of an audit log, and its head file. docs/stability.md has the format."""
+"""The format of an audit log's lines, and of its head file, which records the last line to reveal truncation.
+
+See docs/stability.md.
+"""
 
 import base64
 import hashlib
@@ -38,7 +41,7 @@ def text_of(data: bytes) -> str:
 
 
 def signed(key: Any, context: bytes, body: bytes) -> bytes:
-    """Returns the body with its signature as an additional field."""
+    """Returns `body` (from body_of()) with a signature field appended. The signature covers `context` and `body`."""
     return body + SIGNATURE_FIELD + base64.b64encode(key.sign(context + body, *_scheme_of(key))) + b'"'
 
 

@@ -16,14 +16,14 @@ from . import audit_format as form
 from .certificates import fingerprint, identity_of
 from .chains import anchor_of
 
-_NUMBER = re.compile(rb'\{"n":(\d{1,18}),')
+_LINE_NUMBER = re.compile(rb'\{"n":(\d{1,18}),')
 _CHECKPOINT = re.compile(rb'\{"n":\d+,"time":"[^"]*","event":"checkpoint"')
 _LONGEST_LINE = 1 << 24
-_MALFORMED = (ValueError, LookupError, TypeError, RecursionError, x509.InvalidVersion)
+_PARSE_ERRORS = (ValueError, LookupError, TypeError, RecursionError, x509.InvalidVersion)
 
 
 class Altered(Error):
-    """An audit log has been altered. line: the first one that cannot be trusted, counted from 1."""
+    """Raised when an audit log has been altered. line: the first line that cannot be trusted, counted from 1."""
 
     def __init__(self, line: int, sentence: str) -> None:
         super().__init__(sentence)
@@ -32,10 +32,12 @@ class Altered(Error):
 
 @dataclass
 class Summary:
-    """The result of verifying a log.
+    """The result of verifying an audit log.
 
-    lost: events that writers had no room for. is_closed: its last writer has ended cleanly. parties: those that have
-    signed. authorities: the fingerprints of their CAs.
+    lost: the number of events that writers dropped because their queues were full.
+    is_closed: the log's last writer has ended cleanly.
+    parties: the names in the certificates that have signed the log.
+    authorities: the fingerprints of their CAs.
     """
 
     lines: int = 0
@@ -50,10 +52,10 @@ class Summary:
 def verify(path: Path, *authorities: Any, head: Path | None = None) -> Summary:
     """Verifies an audit log's hash chain and signatures, and returns a summary.
 
-    authorities: the CAs that signers must be from; by default the one that the log names for each. head: the head file;
-    by default the one beside the log, if it exists.
+    authorities: the CA certificates that signers must be from; by default the CA that the log names for each signer.
+    head: the head file, which records the log's last line; by default the one beside the log, if it exists.
 
-    Raises Altered; InvalidArgument for the log of a later release; OSError.
+    Raises Altered if the log was changed or truncated, InvalidArgument if a later release wrote it, and OSError.
     """
     if head is None and form.head_of(path).exists():
         head = form.head_of(path)
@@ -69,8 +71,8 @@ class _Reader:
         self._path, self._authorities, self._head_path, self._summary = path, authorities, head_path, Summary()
         self._head = head = head_path.read_bytes() if head_path else None
         self._keys: dict[str, Any] = {}  # by signer
-        self._signed = 0  # the line of the last checkpoint
-        self._head_line = int(found[1]) if head and (found := _NUMBER.match(head)) else 0
+        self._last_checkpoint_line = 0  # the line of the last checkpoint
+        self._head_line = int(found[1]) if head and (found := _LINE_NUMBER.match(head)) else 0
         self._head_hash = b""  # of that line
 
     def take(self, line: bytes) -> None:
@@ -84,7 +86,7 @@ class _Reader:
                 self._verify_checkpoint(json.loads(line), body)
             except Error:
                 raise
-            except _MALFORMED:
+            except _PARSE_ERRORS:
                 raise self._forgery_error("its checkpoint is malformed") from None
         summary.hash = digest
         if summary.lines == self._head_line:
@@ -92,7 +94,7 @@ class _Reader:
 
     def _broken_chain_error(self, line: bytes) -> Altered:
         n = self._summary.lines
-        claimed = int(found[1]) if (found := _NUMBER.match(line)) else n
+        claimed = int(found[1]) if (found := _LINE_NUMBER.match(line)) else n
         if not line.endswith(b"\n"):
             return Altered(n, f"line {n} is truncated")
         if claimed != n:
@@ -102,22 +104,22 @@ class _Reader:
         return Altered(n, f"line {n} was changed or inserted: its hash does not follow from it and the line before")
 
     def _forgery_error(self, why: str) -> Altered:
-        first, last = self._signed + 1, self._summary.lines
+        first, last = self._last_checkpoint_line + 1, self._summary.lines
         return Altered(first, f"one of lines {first} to {last} was changed, inserted or removed: {why}")
 
     def _verify_checkpoint(self, fields: dict[str, Any], body: bytes) -> None:
         summary = self._summary
         check_version("audit", self._path, fields["version"], form.VERSION)
         if "certificate" in fields:
-            self._keys[fields["signer"]] = self._key_in(fields)
+            self._keys[fields["signer"]] = self._verified_signer_key(fields)
         if not form.is_signed(self._keys[fields["signer"]], form.CHECKPOINT + summary.hash, body):
             raise self._forgery_error("the signature of their checkpoint is wrong")
-        if fields["events"] != (events := summary.lines - self._signed - 1):
+        if fields["events"] != (events := summary.lines - self._last_checkpoint_line - 1):
             raise self._forgery_error(f"their checkpoint is for {fields['events']} events, and there are {events}")
         summary.events, summary.lost = summary.events + events, summary.lost + fields["lost"]
-        summary.is_closed, self._signed = fields["final"], summary.lines
+        summary.is_closed, self._last_checkpoint_line = fields["final"], summary.lines
 
-    def _key_in(self, fields: dict[str, Any]) -> Any:
+    def _verified_signer_key(self, fields: dict[str, Any]) -> Any:
         texts = fields["authority"], fields["certificate"], *fields.get("intermediates", ())
         named, certificate, *intermediates = (x509.load_der_x509_certificate(base64.b64decode(text)) for text in texts)
         trusted, identity = self._authorities or [named], identity_of(certificate)
@@ -139,12 +141,12 @@ class _Reader:
                 f"the log is truncated: it ends at line {summary.lines}, but its head file records line "
                 f"{self._head_line} ({self._head_path})",
             )
-        if self._signed < summary.lines:
-            first = self._signed + 1
+        if self._last_checkpoint_line < summary.lines:
+            first = self._last_checkpoint_line + 1
             raise Altered(
                 first, f"lines {first} to {summary.lines} have no checkpoint: the log is truncated, or they were added"
             )
-        if self._head is not None and not self._is_head(self._head):
+        if self._head is not None and not self._is_valid_head(self._head):
             raise Altered(after, f"its head file was changed, or belongs to another log ({self._head_path})")
         if self._head is None and not summary.is_closed:
             raise Altered(
@@ -154,8 +156,8 @@ class _Reader:
             )
         return summary
 
-    def _is_head(self, head: bytes) -> bool:
-        with suppress(*_MALFORMED):
+    def _is_valid_head(self, head: bytes) -> bool:
+        with suppress(*_PARSE_ERRORS):
             fields = json.loads(head)
             is_signed = form.is_signed(self._keys[fields["signer"]], form.HEAD, head.removesuffix(b"}\n"))
             return is_signed and fields["last"] == self._head_hash.decode()

@@ -1,4 +1,4 @@
-"""A certificate authority: it signs certificates that name a party and a role, and lists those that are revoked."""
+"""A certificate authority, which issues certificates that name a party and a role, and signs revocation lists."""
 
 import hmac
 import os
@@ -23,7 +23,7 @@ from .revocations import is_removal
 SERVER_NAME = "pycoll"
 _SALT = b"pycoll authority"
 _UNLIMITED_VALIDITY = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
-_SKEW = timedelta(days=1)  # by which another machine's clock may be behind
+_CLOCK_SKEW = timedelta(days=1)  # by which another machine's clock may be behind
 _SECOND = timedelta(seconds=1)
 _USAGES = (
     "digital_signature content_commitment key_encipherment data_encipherment key_agreement key_cert_sign crl_sign "
@@ -42,9 +42,9 @@ def signing_request(key: Any, party: str) -> Any:
 
 @dataclass(frozen=True)
 class Authority:
-    """A CA's key and certificate. In its methods, `days` of None make a certificate that never expires.
+    """A CA's key and certificate. In its methods, days=None makes a certificate that never expires.
 
-    parents: the certificates that lead from it to a root.
+    parents: the certificates that lead from this CA to a root CA.
     """
 
     key: Any = field(repr=False)
@@ -59,8 +59,9 @@ class Authority:
     def of_secret(secret: str) -> Authority:
         """Derives a CA from a secret, so that all who have the secret get the same key.
 
-        Stored certificates and audit logs depend on this salt and cost. Both are too weak to protect a password, so
-        the secret must be random. A generated one has 128 random bits, and needs no slow hash.
+        Stored certificates and audit logs depend on the salt and the scrypt cost used here, so these cannot change.
+        Both are too weak to protect a password, so the secret must be random. A secret that pycoll generated has 128
+        random bits, and needs no slow hash.
 
         Stored certificates and logs also depend on any white space around the secret. So an untrimmed secret keeps its
         own key, and the CA of the trimmed secret cross-signs it, which lets holders of the two forms authenticate each
@@ -96,17 +97,17 @@ class Authority:
         return self._sign(builder)
 
     def revoke(self, serials: Iterable[int], *former: Any) -> Any:
-        """Returns a revocation list of `serials` and of the entries in the `former` lists, which it replaces. former:
-        the latest first.
+        """Returns a new revocation list, with `serials` and the entries of the `former` lists that it replaces.
 
-        It is valid as long as the authority, so that a job does not end because nobody has renewed it.
+        It is valid as long as the CA is, so that a job does not end because nobody has renewed the list.
+        former: this CA's previous lists, the latest first.
         """
         entries = {entry.serial_number: entry for each in reversed(former) for entry in each}
-        entries = {serial: _copied(entry) for serial, entry in entries.items() if not is_removal(entry)}
+        entries = {serial: _copy_revocation_entry(entry) for serial, entry in entries.items() if not is_removal(entry)}
         for serial in serials:
             entries.setdefault(serial, x509.RevokedCertificateBuilder(serial, now()).build())
         # OpenSSL takes the list with the later date, and another tool does not date its lists back.
-        date = max([now() - _SKEW, *(each.last_update_utc + _SECOND for each in former)])
+        date = max([now() - _CLOCK_SKEW, *(each.last_update_utc + _SECOND for each in former)])
         if timedelta() < (early := date - now()) <= _SECOND:
             time.sleep(early.total_seconds())
         end = max(self.certificate.not_valid_after_utc, date)
@@ -125,13 +126,15 @@ class Authority:
 
 
 def number_of(revocations: Any) -> int:
-    """Returns a list's CRL number, or its timestamp if it has none, as in the audit logs and lists of earlier
-    releases."""
+    """Returns a revocation list's CRL number, or its timestamp if it has none.
+
+    Earlier releases used the timestamp in their audit logs and lists.
+    """
     number = extension(revocations, x509.CRLNumber)
     return number.crl_number if number else int(revocations.last_update_utc.timestamp())
 
 
-def _copied(entry: Any) -> Any:
+def _copy_revocation_entry(entry: Any) -> Any:
     builder = x509.RevokedCertificateBuilder(entry.serial_number, entry.revocation_date_utc)
     reason = extension(entry, x509.CRLReason)
     return (builder.add_extension(reason, False) if reason else builder).build()
@@ -151,7 +154,7 @@ def _ca_certificate(key: Any, signer: Any, days: float | None, path_length: int)
 
 
 def _builder(subject: Any, issuer: Any, public_key: Any, days: float | None) -> Any:
-    begin, end = _UNLIMITED_VALIDITY if days is None else (now() - _SKEW, now() + timedelta(days))
+    begin, end = _UNLIMITED_VALIDITY if days is None else (now() - _CLOCK_SKEW, now() + timedelta(days))
     return x509.CertificateBuilder(issuer, subject, public_key, x509.random_serial_number(), begin, end)
 
 

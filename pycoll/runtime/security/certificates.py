@@ -23,11 +23,15 @@ ROLES = ("member", "client", "observer", "admin")
 DER, PEM = serialization.Encoding.DER, serialization.Encoding.PEM
 #: The files of an identity's folder. The authority's folder has the last two, too.
 KEY, REQUEST, CERTIFICATE, AUTHORITY, REVOCATIONS = "key.pem", "request.pem", "cert.pem", "ca.pem", "crl.pem"
-_MALFORMED = ValueError, TypeError, KeyError, UnsupportedAlgorithm, x509.InvalidVersion
+_PARSE_ERRORS = ValueError, TypeError, KeyError, UnsupportedAlgorithm, x509.InvalidVersion
 
 
 class Identity(NamedTuple):
-    """The identity that a certificate gives. party: its common name. role: its organizational unit."""
+    """The identity that a certificate gives.
+
+    party: the name of its holder, from the common name.
+    role: one of ROLES, from the organizational unit, or "" if that is none of them.
+    """
 
     party: str
     role: str
@@ -65,7 +69,7 @@ def identity_of(certificate: Any) -> Identity:
 
 
 def attribute(named: Any, oid: Any) -> str:
-    """Returns an attribute of the subject of a certificate or a request; "" unless it has exactly one."""
+    """Returns the subject attribute `oid` of a certificate or signing request, or "" unless it has exactly one."""
     found = named.subject.get_attributes_for_oid(oid)
     return str(found[0].value)[:64] if len(found) == 1 else ""
 
@@ -80,7 +84,7 @@ def extension(signed: Any, kind: type) -> Any:
     """Returns the value of an extension of a certificate, a revocation list or one of its entries; or None."""
     try:
         return signed.extensions.get_extension_for_class(kind).value
-    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, *_MALFORMED):
+    except (x509.ExtensionNotFound, x509.DuplicateExtension, x509.UnsupportedGeneralNameType, *_PARSE_ERRORS):
         return None
 
 
@@ -102,8 +106,10 @@ def has_pss_key(certificate: Any) -> bool:
 
 
 def key_for(certificate: Any, key: Any) -> bytes:
-    """Returns a certificate's private key in DER, with the certificate's algorithm. `cryptography` writes an RSA-PSS
-    key as plain RSA, which OpenSSL does not pair with its certificate."""
+    """Returns a certificate's private key in DER, labelled with the certificate's key algorithm.
+
+    `cryptography` writes an RSA-PSS key as plain RSA, which OpenSSL does not pair with its certificate.
+    """
     if not has_pss_key(certificate):
         return key_bytes(key, DER)
     version, _, numbers = der.children(key_bytes(key, DER))
@@ -126,7 +132,7 @@ def read_certificate(operation: str, path: Path) -> Any:
 
 
 def read_key_pair(operation: str, path: Path, key_file: Path) -> tuple[Any, Any, list[Any]]:
-    """Returns the key's certificate, the key, and the other certificates in the file."""
+    """Returns the certificate in `path` for the private key in `key_file`, that key, and the other certificates."""
     chain, key = read_certificates(operation, path), read_key(operation, key_file)
     for own in chain:
         if fingerprint(own.public_key()) == fingerprint(key.public_key()):
@@ -159,8 +165,10 @@ def read_key(operation: str, path: Path) -> Any:
 
 
 def _parse_certificate(pem: bytes) -> Any:
-    """Parses a certificate completely. `cryptography` parses keys, names and dates only when they are first used, where
-    an error could not name the file."""
+    """Parses a certificate completely, so that any error is raised while the file's name is known.
+
+    `cryptography` parses keys, names and dates only when they are first used.
+    """
     certificate = x509.load_pem_x509_certificate(pem)
     _ = certificate.subject, certificate.issuer, certificate.not_valid_before_utc, certificate.not_valid_after_utc
     certificate.public_key()
@@ -186,7 +194,7 @@ def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T]
             found.append(parse("\n".join(map(str.strip, block[0].splitlines())).encode()))
         except InvalidArgument:
             raise
-        except _MALFORMED:
+        except _PARSE_ERRORS:
             line = text.count("\n", 0, block.start()) + 1
             raise InvalidArgument(f"{operation}: {path} is damaged at line {line}, wanted {wanted} in PEM") from None
     if not found:
@@ -195,13 +203,16 @@ def _read[T](operation: str, path: Path, label: str, parse: Callable[[bytes], T]
 
 
 def write_public(path: Path, *public: Any) -> None:
-    """Writes certificates or lists in PEM. The file is replaced atomically, since a running job may be reading it."""
+    """Writes certificates or revocation lists in PEM, atomically, since a running job may be reading the file."""
     with replacing(path) as draft:
         draft.write_bytes(b"".join(each.public_bytes(PEM) for each in public))
 
 
 def write_key(path: Path, key: Any) -> None:
-    """Writes a private key that only its owner can read. Raises FileExistsError, since an overwritten key is lost."""
+    """Writes a private key to a new file that only its owner can read.
+
+    Raises FileExistsError if the file exists, since an overwritten key would be lost.
+    """
     path.parent.mkdir(0o700, parents=True, exist_ok=True)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(key_bytes(key, PEM, os.fsencode(trimmed(os.environ.get("PYCOLL_KEY_PASSPHRASE", "")))))

@@ -1,4 +1,4 @@
-"""Has OpenSSL verify a certificate chain outside a handshake, by the same rules as within one."""
+"""Verifies a certificate chain with OpenSSL outside a TLS handshake, by the same rules as within one."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
@@ -19,8 +19,10 @@ def ders_of(objects: Iterable[Any]) -> list[bytes]:
 
 
 def issuers_of(certificate: Any, candidates: Sequence[Any]) -> list[Any]:
-    """Returns the candidates that may be in a certificate's chain, nearest first. It compares names, and verifies
-    nothing."""
+    """Returns the candidates that may be CAs in a certificate's chain, the direct issuer first.
+
+    It only compares names, and verifies no signatures.
+    """
     found = [certificate]
     for below in found:
         found += [each for each in dict.fromkeys(candidates) if each.subject == below.issuer and each not in found[1:]]
@@ -56,7 +58,10 @@ def chain_error(
 
 
 def anchor_of(chain: Sequence[Any], authorities: Sequence[Any]) -> Any:
-    """Returns the topmost of the authorities that has certified the chain, ignoring dates; None if none has."""
+    """Returns the trust anchor of `chain`: the topmost CA in `authorities` that has certified it, or None.
+
+    Validity dates are ignored.
+    """
     issuers = issuers_of(chain[0], [*chain[1:], *authorities])
     trusted = (each for each in reversed(issuers) if each in authorities)
     return next((each for each in trusted if not chain_error([chain[0], *issuers], [each])), None)

@@ -27,7 +27,9 @@ HOLDER = "holder of the secret"
 class Credentials:
     """A certificate and its key, with the CAs and revocation lists for verifying peers.
 
-    authorities: the trust anchors. intermediates: CAs that only complete the chain. lists: the revocation lists.
+    authorities: the trust anchors.
+    intermediates: CA certificates that only complete the chain.
+    lists: the revocation lists.
     """
 
     certificate: Any
@@ -38,13 +40,16 @@ class Credentials:
 
     @staticmethod
     def issued_by(authority: Authority, role: str) -> Credentials:
-        """Returns credentials with a new key, for a holder of the authority's secret."""
+        """Returns a new key and a certificate for it with `role`, issued by the CA that a job's secret derives."""
         key = new_key()
         return Credentials(authority.issue(key.public_key(), HOLDER, role, None), key, authority.chain)
 
     @staticmethod
     def read(operation: str, folder: Path) -> Credentials:
-        """Reads the credentials in an identity's folder. Raises InvalidArgument."""
+        """Reads the credentials in a folder such as PYCOLL_IDENTITY's.
+
+        Raises InvalidArgument, beginning with `operation`, if a file is missing, damaged or does not match the rest.
+        """
         certificate, key, intermediates = certificates.read_key_pair(operation, folder / CERTIFICATE, folder / KEY)
         authorities = certificates.read_certificates(operation, folder / AUTHORITY)
         known = [*intermediates, *authorities]
@@ -74,8 +79,10 @@ class Credentials:
         return [[each.hex() for each in part] for part in (chain, trusted, lists, [key])]
 
     def der(self) -> tuple[list[bytes], list[bytes], list[bytes], bytes]:
-        """Returns the chain, anchors, lists and key in DER, for _core.TlsContext. Revoked anchors are left out, since
-        OpenSSL looks no further than an anchor."""
+        """Returns the chain, trust anchors, revocation lists and key in DER, for _core.TlsContext.
+
+        Revoked anchors are left out, since OpenSSL stops verifying at an anchor and would still trust them.
+        """
         trusted = (each for each in self.authorities if not self.revocations.covers(identity_of(each)))
         key = certificates.key_for(self.certificate, self.key)
         return ders_of(self.chain), ders_of(trusted), ders_of(self.revocations.lists), key
@@ -104,7 +111,7 @@ class Credentials:
 
     @cached_property
     def fingerprints(self) -> tuple[list[str], list[str]]:
-        """The fingerprints of the CAs above its certificate, and those of all CAs that it knows."""
+        """Two lists of key fingerprints: of the CAs in this certificate's chain, and of all CAs in `known`."""
         above, known = (
             sorted({fingerprint(each.public_key()) for each in group})
             for group in ([self.authority, *issuers_of(self.certificate, self.known)], self.known)
@@ -148,7 +155,11 @@ class Credentials:
 
 
 def read_revocations(operation: str, folder: Path, known: Sequence[Any]) -> list[Any]:
-    """Returns the folder's revocation lists, if it has any. known: as Credentials.known. Raises InvalidArgument."""
+    """Returns the revocation lists in the folder's crl.pem, or [] if there is no such file.
+
+    known: the CA certificates, as in Credentials.known. Raises InvalidArgument if the file is damaged or from other
+        CAs.
+    """
     if not os.path.lexists(path := folder / REVOCATIONS):
         return []
     lists = certificates.read_revocations(operation, path)

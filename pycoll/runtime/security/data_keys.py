@@ -1,4 +1,7 @@
-"""The keys that `encrypt=` takes, and the random data keys that they wrap. See docs/reference/security.md."""
+"""The keys that `encrypt=` takes, and the random data keys that encrypt files and are stored encrypted ("wrapped").
+
+See docs/reference/security.md.
+"""
 
 import os
 import re
@@ -60,7 +63,7 @@ class Cipher:
         return encryptor.update(message) + encryptor.finalize()
 
     def decrypt(self, encrypted: bytes, context: bytes) -> bytes | None:
-        """Returns the plaintext; None unless this key has made exactly these bytes with this context."""
+        """Returns the plaintext, or None if the bytes were altered, or encrypted with another key or context."""
         from cryptography.cobblestone import Cobblestone256Decryptor
         from cryptography.exceptions import InvalidTag
 
@@ -71,7 +74,10 @@ class Cipher:
             return None
 
     def wrap(self, data_key: Cipher) -> bytes:
-        """Returns this key's id followed by the encrypted data key: WRAP_BYTES that may be stored and sent."""
+        """Encrypts `data_key` with this key, and returns this key's id followed by the ciphertext.
+
+        The result has WRAP_BYTES bytes, and is safe to store and send.
+        """
         return self.id + self.encrypt(data_key._secret, _WRAP_CONTEXT)
 
 
@@ -107,9 +113,9 @@ class Keys:
             )
 
     def unwrap(self, source: object, wrapped: bytes) -> Cipher:
-        """Decrypts the wrapped data key of `source`, and returns it.
+        """Decrypts a data key that Cipher.wrap() has encrypted, and returns it. source: its file, for error messages.
 
-        Raises WrongKey if no key fits, and InvalidArgument if `wrapped` is damaged.
+        Raises WrongKey if none of the keys fits, and InvalidArgument if `wrapped` is damaged.
         """
         named, keys = wrapped[:_ID_BYTES], [key for key in self._keys if key]
         for key in keys:
@@ -123,15 +129,17 @@ class Keys:
         raise WrongKey(f"{self._operation}: {source} is encrypted with key {named.hex()}, and {got}")
 
     def rewrap(self, source: object, wrapped: bytes) -> bytes:
-        """Returns the same data key wrapped by the first key; `wrapped` itself if that key wraps it already."""
+        """Returns the data key in `wrapped` re-encrypted with the first key, or `wrapped` if it already is."""
         assert self.writer
         data_key = self.unwrap(source, wrapped)
         return wrapped if wrapped.startswith(self.writer.id) else self.writer.wrap(data_key)
 
 
 def write_key_file(path: Path) -> Cipher:
-    """Creates and returns a new key, in a file that only its owner can read. Raises OSError, also if the file
-    exists."""
+    """Creates and returns a new key, in a file that only its owner can read.
+
+    Raises OSError, also if the file exists.
+    """
     secret = secrets.token_bytes(KEY_BYTES)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
         stream.write(secret.hex() + "\n")

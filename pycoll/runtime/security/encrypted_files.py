@@ -1,4 +1,7 @@
-"""Files that carry their own wrapped data key: a header, then an encrypted stream. See docs/reference/security.md."""
+"""Encrypted files: a header with the file's own random data key, wrapped by the user's key, and then the content.
+
+See docs/reference/security.md.
+"""
 
 import os
 import secrets
@@ -14,16 +17,17 @@ from .encrypted_streams import EncryptedReader, EncryptedWriter
 
 VERSION = 1
 _MAGIC = b"pycoll encrypted"
-_WRAP_AT = len(_MAGIC) + 1
+_WRAPPED_KEY_OFFSET = len(_MAGIC) + 1
 
 
 @contextmanager
 def writing(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
-    """Yields a stream whose bytes replace `path` if the block succeeds. It is encrypted unless `keys` write plain
-    files.
+    """Yields a stream whose bytes replace `path` if the block succeeds.
 
-    kind: what the content is; a reader must name the same. Raises OSError, or WrongKey if the file to be replaced has a
-    key that is not among `keys`.
+    The file is encrypted with the first of `keys`, unless that is "plain" or no key was given.
+    kind: a label for the content; reading() must be given the same.
+
+    Raises OSError, or WrongKey if the file to be replaced is encrypted with a key that is not among `keys`.
     """
     _check_replaceable(operation, path, keys)
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}.draft")
@@ -46,8 +50,10 @@ def writing(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[by
 
 @contextmanager
 def reading(operation: str, path: Path, keys: Keys, kind: str) -> Iterator[IO[bytes]]:
-    """Yields the content of a file that `writing` made. Raises OSError, WrongKey, or InvalidArgument if it is
-    damaged."""
+    """Yields a stream with the decrypted content of a file that writing() made with the same `kind`.
+
+    Raises OSError, WrongKey if `keys` do not fit the file, or InvalidArgument if it is damaged.
+    """
     with path.open("rb") as file:
         if wrapped := _wrapped_key(operation, file):
             yield cast(IO[bytes], EncryptedReader(operation, file, keys.unwrap(path, wrapped), kind))
@@ -66,25 +72,27 @@ def rekey_file(operation: str, path: Path, keys: Keys) -> bool:
         if not (before := _wrapped_key(operation, file)):
             raise InvalidArgument(f"{operation}: {path} is not encrypted, so it has no key to change")
         if (wrapped := keys.rewrap(path, before)) != before:
-            os.pwrite(file.fileno(), wrapped, _WRAP_AT)
+            os.pwrite(file.fileno(), wrapped, _WRAPPED_KEY_OFFSET)
             os.fsync(file.fileno())
     return wrapped != before
 
 
 def _wrapped_key(operation: str, file: IO[bytes]) -> bytes | None:
     """Reads the header and returns its wrapped key; None if the file is not encrypted."""
-    header = file.read(_WRAP_AT + WRAP_BYTES)
+    header = file.read(_WRAPPED_KEY_OFFSET + WRAP_BYTES)
     if not _MAGIC.startswith(header[: len(_MAGIC)]):
         return None
-    if len(header) < _WRAP_AT + WRAP_BYTES:
+    if len(header) < _WRAPPED_KEY_OFFSET + WRAP_BYTES:
         raise damaged(operation, file.name, f"it is truncated after {len(header)} bytes")
     check_version(operation, file.name, header[len(_MAGIC)], VERSION)
-    return header[_WRAP_AT:]
+    return header[_WRAPPED_KEY_OFFSET:]
 
 
 def _check_replaceable(operation: str, path: Path, keys: Keys) -> None:
-    """Raises WrongKey if the existing file needs another key. A run that was started with a wrong key, or with none,
-    must not destroy data that the right one decrypts."""
+    """Raises WrongKey if the existing file is encrypted with a key that is not among `keys`.
+
+    A run that was started with a wrong key, or with none, must not destroy data that the right key decrypts.
+    """
     try:
         with suppress(FileNotFoundError), path.open("rb") as file:
             if wrapped := _wrapped_key(operation, file):

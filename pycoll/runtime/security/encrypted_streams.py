@@ -1,7 +1,8 @@
 """Encrypted streams with random access. See docs/reference/security.md.
 
-The library decrypts a message only from its start, so each MiB is a message of its own, a segment. Its context is its
-number and the stream's name. The last segment is shorter than the others, and may be empty, so truncation is detected.
+`cryptography` decrypts a message only from its start, so each MiB is encrypted as a separate message, a segment. Each
+segment is bound to its number and the stream's name. The last segment is shorter than the others, and may be empty, so
+truncation is detected.
 """
 
 import io
@@ -55,16 +56,16 @@ class EncryptedWriter(io.RawIOBase):
 class EncryptedReader(io.RawIOBase):
     """Decrypts `file` from its position to its end, and leaves it open. It returns only authenticated bytes.
 
-    Raises InvalidArgument, in the name of `operation`, for a file that is not as it was written.
+    Raises InvalidArgument, whose message begins with `operation`, if the file was altered or truncated.
     """
 
     def __init__(self, operation: str, file: IO[bytes], key: Cipher, name: str) -> None:
         self._operation, self._file, self._key, self._name = operation, file, key, name
         self._begin, self._position = file.tell(), 0
         self._end = file.seek(0, os.SEEK_END)
-        self._last = (self._end - self._begin) // STORED_SEGMENT
-        self._recent: dict[int, bytes] = {}  # two segments, since readers of zip files go back and forth
-        self._size = self._last * SEGMENT + len(self._segment(self._last))
+        self._last_segment_number = (self._end - self._begin) // STORED_SEGMENT
+        self._recent_segments: dict[int, bytes] = {}  # two segments, since readers of zip files go back and forth
+        self._size = self._last_segment_number * SEGMENT + len(self._read_segment(self._last_segment_number))
 
     def readable(self) -> bool:
         return True
@@ -83,26 +84,26 @@ class EncryptedReader(io.RawIOBase):
         room, done = memoryview(buffer).cast("B"), 0
         while done < len(room) and self._position < self._size:
             number, offset = divmod(self._position, SEGMENT)
-            piece = memoryview(self._segment(number))[offset : offset + len(room) - done]
+            piece = memoryview(self._read_segment(number))[offset : offset + len(room) - done]
             room[done : done + len(piece)] = piece
             done += len(piece)
             self._position += len(piece)
         return done
 
-    def _segment(self, number: int) -> bytes:
-        if number not in self._recent:
+    def _read_segment(self, number: int) -> bytes:
+        if number not in self._recent_segments:
             begin = self._file.seek(self._begin + number * STORED_SEGMENT)
             end = min(begin + STORED_SEGMENT, self._end)
             plain = self._key.decrypt(self._file.read(end - begin), _context(self._name, number))
             if plain is None:
                 raise damaged(self._operation, self._file.name, self._describe_damage(number, begin, end))
-            if len(self._recent) == 2:
-                del self._recent[next(iter(self._recent))]
-            self._recent[number] = plain
-        return self._recent[number]
+            if len(self._recent_segments) == 2:
+                del self._recent_segments[next(iter(self._recent_segments))]
+            self._recent_segments[number] = plain
+        return self._recent_segments[number]
 
     def _describe_damage(self, number: int, begin: int, end: int) -> str:
         if end - begin < OVERHEAD + TAG_BYTES:
             return f"it is truncated after {end} bytes"
         flaw = f"its bytes {begin} to {end} were changed, reordered, or taken from another file"
-        return f"it is truncated, or {flaw}" if number == self._last else flaw
+        return f"it is truncated, or {flaw}" if number == self._last_segment_number else flaw

@@ -1,4 +1,4 @@
-"""Decides who may do what in a secure process, and keeps that current as files, revocations and evictions change."""
+"""Authorizes the peers of a process in a secure job, and rechecks them as policy, revocations and evictions change."""
 
 import threading
 import weakref
@@ -43,7 +43,8 @@ class _LinkState:
 class Guard:
     """Holds a secure process's credentials and policy, and authorizes its peers.
 
-    issuer: the CA, if a secret makes this process one. folder: where the credentials were read from.
+    issuer: the CA that is derived from the job's secret, if the job uses a secret instead of issued certificates.
+    folder: where the credentials were read from, if they were.
     """
 
     def __init__(self, credentials: Credentials, issuer: Authority | None = None, folder: Path | None = None) -> None:
@@ -60,8 +61,8 @@ class Guard:
         self.spread: Callable[[bytes], object] = lambda _: None
         self._issuer, self._lock = issuer, threading.RLock()
         self._links: weakref.WeakKeyDictionary[Any, _LinkState] = weakref.WeakKeyDictionary()
-        self._updates = RevocationUpdates()
-        self._warned_of: Any = None  # a certificate, and whether it had expired by then
+        self._revocation_updates = RevocationUpdates()
+        self._last_expiry_warning: Any = None  # a certificate, and whether it had expired by then
         self._has_left = False
         # The membership changes that are in the audit log: job, "join" or "loss", and member.
         self.changes: set[tuple[str, str, int]] = set()
@@ -76,7 +77,7 @@ class Guard:
 
     @property
     def authority(self) -> str:
-        """The fingerprint of its CA's key, which is public."""
+        """The fingerprint of the public key of this process's CA."""
         return fingerprint(self.credentials.authority.public_key())
 
     def denial(self, identity: Identity, actions: Sequence[str]) -> Denial | None:
@@ -84,7 +85,7 @@ class Guard:
 
         The certificate must have passed a TLS handshake earlier. This checks revocations, evictions and the policy.
         """
-        self._updates.note_peer(identity, self.credentials)
+        self._revocation_updates.note_peer(identity, self.credentials)
         if self.credentials.revocations.covers(identity):
             return Denial("revoked", f"the certificate of {identity} is revoked")
         if identity.party in self.evicted:
@@ -117,7 +118,7 @@ class Guard:
     def objection(self) -> str:
         """Returns why other ranks would refuse a new connection from this process, or "".
 
-        Unlike exclusion(), it also verifies the certificate's chain and dates.
+        Besides the checks of exclusion() (revocation, eviction, policy), it verifies the certificate's chain and dates.
         """
         flaw = self.credentials.flaw("ssl_client") or self.credentials.flaw("ssl_server")
         return f"the certificate of {self.identity} {flaw}" if flaw else self.exclusion()
@@ -147,7 +148,10 @@ class Guard:
     # ---- Changes. They take effect for members with the next review() or cut_off().
 
     def renew(self, credentials: Credentials) -> None:
-        """Switches to the chain and key of renewed credentials. Raises InvalidArgument."""
+        """Switches to the chain and key of renewed credentials.
+
+        Raises InvalidArgument if the new certificate has another party, role or CA, or if peers would reject it.
+        """
         with self._lock:
             former, (certificate, *intermediates) = self.credentials, credentials.chain
             new = replace(former, certificate=certificate, key=credentials.key, intermediates=intermediates)
@@ -166,14 +170,19 @@ class Guard:
                     link.renew()
 
     def offer_revocations(self, lists: bytes, *, is_relayed: bool = False) -> str:
-        """Queues revocation lists, and returns why they are refused, or "". lists: in DER and concatenated. is_relayed:
-        they come from another rank."""
-        return self._updates.offer(lists, self.credentials, is_relayed=is_relayed)
+        """Queues revocation lists for the next review(), and returns why any are refused, or "".
+
+        lists: in DER, concatenated. is_relayed: they come from another rank.
+        """
+        return self._revocation_updates.offer(lists, self.credentials, is_relayed=is_relayed)
 
     def compare_revocations(self, digests: Iterable[str]) -> None:
-        """Compares the digests of a new group's revocation lists. If they differ, this rank will pass its lists on."""
+        """Makes the next review() send this rank's revocation lists to other ranks, if any rank has different lists.
+
+        digests: the Revocations.digest of each rank of a new group.
+        """
         if set(digests) != {self.credentials.revocations.digest}:
-            self._updates.is_spread = False
+            self._revocation_updates.is_spread = False
 
     def set_policy(self, policy: Policy) -> None:
         if policy != self.policy:
@@ -183,8 +192,8 @@ class Guard:
     def evict(self, parties: Iterable[str], by: str) -> None:
         """Bars these parties from the job. by: who has asked for that, for the audit log.
 
-        Raises ValueError for the party of those who hold the job's secret, since they could certify themselves under
-        another name.
+        Raises ValueError for HOLDER, the party of all who have the job's secret, since they could issue themselves a
+        certificate under another name.
         """
         with self._lock:
             for party in sorted(set(parties) - self.evicted):
@@ -194,15 +203,17 @@ class Guard:
                 self.record("eviction", party=party, by=by)
 
     def evict_self(self, by: str, confirm: Callable[[], object]) -> None:
-        """Evicts this process's own party. No other thread learns of it before confirm() returns, since the process may
-        then end at once."""
+        """Evicts this process's own party, and calls confirm() to acknowledge that to `by`, who has asked for it.
+
+        No other thread sees the eviction before confirm() returns, since the process may then end at once.
+        """
         with self._lock:
             self.evict([self.identity.party], by)
             confirm()
 
     def verdicts(self) -> list[str]:
         """Returns the revocation lists in hexadecimal, and then the evicted parties, for another rank's inherit()."""
-        lists = *self._updates.waiting(), *self.credentials.revocations.lists
+        lists = *self._revocation_updates.waiting(), *self.credentials.revocations.lists
         return [b"".join(ders_of(lists)).hex(), *sorted(self.evicted)]
 
     def inherit(self, verdicts: Sequence[str]) -> None:
@@ -232,9 +243,9 @@ class Guard:
 
     def review(self) -> None:
         """Applies new revocations, rechecks the members, and flushes the audit log. Call it a few times a second."""
-        self._updates.apply(self.credentials, self.spread, self._apply_revocations)
+        self._revocation_updates.apply(self.credentials, self.spread, self._apply_revocations)
         self.cut_off()
-        self._updates.warn_of_unknown_issuers(self.credentials.revocations)
+        self._revocation_updates.warn_of_unknown_issuers(self.credentials.revocations)
         self._warn_of_expiry()
         if self.audit:
             self.audit.flush()
@@ -278,8 +289,8 @@ class Guard:
         certificate = self.credentials.certificate
         begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         stage = certificate, now() > end
-        if self._warned_of != stage and end < now() + _EXPIRY_WARNING_SHARE * (end - begin):
-            self._warned_of = stage
+        if self._last_expiry_warning != stage and end < now() + _EXPIRY_WARNING_SHARE * (end - begin):
+            self._last_expiry_warning = stage
             log.warning(
                 "secure: the certificate of %s %s at %s, after which this rank cannot open new connections; put a "
                 "renewed certificate in %s",

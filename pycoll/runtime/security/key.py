@@ -29,9 +29,10 @@ class Key:
 
     Copies of a process's settings share one Key, so that all have the secret once it is learned.
 
-    guard: if set, all connections use TLS with its credentials, as in a secure job. audience: tells apart listeners
-    that have the same credentials. encrypts: connections that leave the machine use TLS in any case. parent_secret:
-    that of the key from which this one is derived.
+    guard: in a secure job, the holder of the certificates and the policy. All connections then use mutual TLS.
+    audience: a label that tells apart listeners that have the same credentials; see derived().
+    encrypts: connections that leave the machine use TLS even without a guard.
+    parent_secret: the secret of the key from which this one is derived.
     """
 
     secret: str = field(default="", repr=False)
@@ -57,8 +58,11 @@ class Key:
         return replace(self, secret=other.secret, kind=other.kind)
 
     def shared_key(self) -> bytes:
-        """Returns TLS's pre-shared key. The keys that are derived from one secret need its slow hash only once."""
-        return hmac.digest(_stretched(self.parent_secret or self.secret), self.audience.encode(), "sha256")
+        """Returns the pre-shared key for TLS.
+
+        It is computed from `parent_secret` if there is one, so that all keys derived from a secret share one slow hash.
+        """
+        return hmac.digest(_stretch_secret(self.parent_secret or self.secret), self.audience.encode(), "sha256")
 
     def tls_context(self) -> Any:
         """Returns a _core.TlsContext. Raises TransportError if there is no OpenSSL."""
@@ -79,9 +83,11 @@ class Key:
 
 
 @functools.lru_cache(maxsize=16)
-def _stretched(secret: str) -> bytes:
-    """Derives a key from a secret. A handshake is enough to test guesses offline, so a secret that a person may have
-    chosen gets a slow hash."""
+def _stretch_secret(secret: str) -> bytes:
+    """Derives a 32-byte key from a secret, with scrypt unless pycoll generated the secret.
+
+    A recorded handshake is enough to test guesses offline, so a secret that a person may have chosen needs a slow hash.
+    """
     if is_generated(secret):
         return hmac.digest(_SALT, secret.encode(), "sha256")
     return hashlib.scrypt(os.fsencode(secret), salt=_SALT, n=1 << 14, r=8, p=1, dklen=32)

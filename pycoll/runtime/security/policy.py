@@ -1,15 +1,16 @@
 """The access policy of a secure job: which roles and parties may perform which actions.
 
-Unknown keys and roles are refused. These forms are accepted with a warning, and read so that a slip admits nobody:
+Unknown keys and roles in a policy file are refused. These likely mistakes are accepted with a warning, and read so that
+they admit nobody by accident:
 
-    a repeated key                  every "deny" counts; of other keys, the last one
-    , ; or | in a denied name       each part is denied too, in any case
-    other signs of lists or globs   they are part of the name; "party:Acme%2C Inc." avoids the warning
-    spaces or invisibles around it  they are part of the name, but "deny" also matches the name without them
-    more than 64 characters         the whole name matches nobody
+    a repeated key                      every "deny" counts; of other keys, the last one
+    , ; or | in a denied name           each part is denied too, ignoring case
+    other list or glob characters       they are part of the name; "party:Acme%2C Inc." avoids the warning
+    spaces or invisibles around a name  they are part of the name, but "deny" also matches the name without them
+    a name of over 64 characters        the whole name matches nobody
 
-With "exact_names": true, names are neither percent-decoded nor split. With false, "deny" matches names and their words
-in any case.
+With "exact_names": true, names are neither percent-decoded nor split. With false, "deny" matches names and their words,
+ignoring case.
 """
 
 import json
@@ -29,7 +30,7 @@ from .certificates import ROLES, Identity
 POLICY = "policy.json"
 _ACTIONS = "join", "fetch", "watch", "evict", "deny", "train"
 _OPTIONS = "exact_names", "suspend_if_unreadable"
-_PARTY = "party:"
+_PARTY_PREFIX = "party:"
 _MOST_WARNINGS = 20  # about the places of one file
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[][{}]|[^][{}\s,:]+')  # of valid JSON, without its commas and colons
 _LIST_OR_PATTERN = re.compile(r'[][,;:*?|"<>=]')
@@ -39,11 +40,12 @@ _WORD = re.compile(r"[\w.@-]+")
 
 @dataclass(frozen=True)
 class Policy:
-    """The roles and "party:NAME" entries that are allowed each action. Those under `deny` are allowed nothing.
+    """For each action, the roles and "party:NAME" entries that may perform it. Those under `deny` may do nothing.
 
-    exact_names: whether `deny` matches only whole names in their case; see _matches(). as_typed: (action, entry) pairs
-    in their original spelling, for entries that were percent-decoded or trimmed; both spellings match. lists: the
-    denied names that may be lists of parties.
+    exact_names: whether `deny` matches only whole names, case-sensitively; see _matches().
+    as_typed: (action, entry) pairs in their original spelling, for entries that were percent-decoded or trimmed. Both
+        spellings match.
+    lists: the denied names that contain , ; or |, and so may be lists of parties.
     """
 
     join: tuple[str, ...] = ("member", "admin")
@@ -68,7 +70,7 @@ class Policy:
     def denied_beyond(self, parties: Iterable[str]) -> list[str]:
         """Returns the party entries of `deny` that match none of `parties`."""
         known = set(parties)
-        folded = set(map(_folded, known))
+        folded = set(map(_fold_name, known))
         return [entry for entry in self.deny if entry not in ROLES and not self._matches(entry, known, folded)]
 
     def facts(self) -> dict[str, Any]:
@@ -77,26 +79,26 @@ class Policy:
         return {name: getattr(self, name) for name in (*_ACTIONS, *options)}
 
     def _lists_party(self, party: str, action: str) -> bool:
-        return _PARTY + party in getattr(self, action) or (action, _PARTY + party) in self.as_typed
+        return _PARTY_PREFIX + party in getattr(self, action) or (action, _PARTY_PREFIX + party) in self.as_typed
 
     def _matches(self, entry: str, parties: set[str], folded: set[str]) -> bool:
-        """Whether an entry of `deny` matches one of the parties. folded: their names after _folded().
+        """Whether an entry of `deny` matches one of the parties. folded: their names, normalized and case-folded.
 
-        "party:a b" may be one party or two, so it denies in both readings.
-        By default a word with capitals must match in its case: "Old Clinic" reads as a name, not as a list of two.
+        "party:a b" may mean one party or two, so it denies "a b", "a" and "b". By default, a word with capitals matches
+        only a party in the same case: "Old Clinic" reads as one name, and does not deny "clinic".
         """
-        name = entry.removeprefix(_PARTY)
+        name = entry.removeprefix(_PARTY_PREFIX)
         parts = _SEPARATOR.split(name) if name in self.lists else ()
-        if any(_folded(_trimmed(part).removeprefix(_PARTY).strip(" \"'[]")) in folded for part in parts):
+        if any(_fold_name(_trimmed(part).removeprefix(_PARTY_PREFIX).strip(" \"'[]")) in folded for part in parts):
             return True
         if self.exact_names is None:
-            return _folded(name) in folded or any(word in parties or word in folded for word in _WORD.findall(name))
+            return _fold_name(name) in folded or any(word in parties or word in folded for word in _WORD.findall(name))
         return name in parties if self.exact_names else _resembles(entry, folded)
 
     def _denies(self, party: str) -> bool:
         if self._lists_party(party, "deny"):
             return True
-        entries, folded = [each for each in self.deny if each not in ROLES], {_folded(party)}
+        entries, folded = [each for each in self.deny if each not in ROLES], {_fold_name(party)}
         for entry in entries:
             if self._matches(entry, {party}, folded):
                 log.warning(
@@ -110,14 +112,14 @@ class Policy:
                     'secure: %r in the policy does not deny party %r; that takes %r, or "exact_names": false',
                     entry,
                     party,
-                    _PARTY + party,
+                    _PARTY_PREFIX + party,
                 )
                 break
         return False
 
     @staticmethod
     def read(operation: str, path: Path) -> Policy:
-        """Reads a policy file. Missing keys keep their defaults. Raises InvalidArgument."""
+        """Reads a policy file. Missing keys keep their defaults. Raises InvalidArgument for a bad or missing file."""
         text = read_text(operation, path)
         try:
             if not text.strip():
@@ -132,7 +134,7 @@ class Policy:
         if len(suspicious) > _MOST_WARNINGS:
             log.warning("%s: %s has %d suspicious places in all", operation, path, len(suspicious))
         actions: dict[str, Any] = {action: tuple(given[action]) for action in _ACTIONS if action in given}
-        actions["deny"] = tuple(_denied_in(json.loads(text, object_pairs_hook=tuple)))
+        actions["deny"] = tuple(_deny_entries_in(json.loads(text, object_pairs_hook=tuple)))
         options = {name: given[name] for name in _OPTIONS if name in given}
         if options.get("exact_names"):
             return Policy(**actions, **options)
@@ -142,17 +144,22 @@ class Policy:
         as_typed = {
             (action, name) for action, names in actions.items() for name in set(names) - set(normalized[action])
         }
-        lists = {_normalized("deny", name).removeprefix(_PARTY) for name in actions["deny"] if _SEPARATOR.search(name)}
+        lists = {
+            _normalized("deny", name).removeprefix(_PARTY_PREFIX) for name in actions["deny"] if _SEPARATOR.search(name)
+        }
         return Policy(**normalized, **options, as_typed=frozenset(as_typed), lists=frozenset(lists))
 
 
-def _denied_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
-    """Yields the entries under every "deny", also in values that a repeated key hides. Objects are tuples of pairs."""
+def _deny_entries_in(value: Any, is_under_deny: bool = False) -> Iterator[str]:
+    """Yields the entries under every "deny" key of a parsed policy, also in values that a repeated key would hide.
+
+    value: parsed JSON in which each object is a tuple of (key, value) pairs.
+    """
     if isinstance(value, (tuple, list)):
         for key, each in value if isinstance(value, tuple) else enumerate(value):
-            yield from _denied_in(each, is_under_deny or key == "deny")
+            yield from _deny_entries_in(each, is_under_deny or key == "deny")
     elif isinstance(value, str) and is_under_deny:
-        yield value if value in ROLES else _PARTY + value.removeprefix(_PARTY)
+        yield value if value in ROLES else _PARTY_PREFIX + value.removeprefix(_PARTY_PREFIX)
 
 
 def _describe_token(token: re.Match[str], wanted: str) -> str:
@@ -165,7 +172,10 @@ def _describe_token(token: re.Match[str], wanted: str) -> str:
 
 
 def _suspicious_tokens(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[str], str]]:
-    """Yields each suspicious token, and what is wanted in its place. Raises ValueError."""
+    """Yields each token of a policy file that is probably a mistake, with a phrase for what is expected instead.
+
+    Raises ValueError for an unknown key or role, or a value of the wrong type. is_exact: "exact_names" is true.
+    """
     members: dict[str, list[re.Match[str]]] = {}
     for key, *value in _members_of(text):
         if (name := json.loads(key[0])) not in (*_ACTIONS, *_OPTIONS):
@@ -181,8 +191,8 @@ def _suspicious_tokens(text: str, *, is_exact: bool) -> Iterator[tuple[re.Match[
         for token in rest[:-1]:
             if (entry := json.loads(token[0]) if token[0].startswith('"') else "") in ROLES:
                 continue
-            if not entry.startswith(_PARTY) or not (party := entry.removeprefix(_PARTY)):
-                raise ValueError(_describe_token(token, f'{", ".join(ROLES)} or "{_PARTY}NAME"'))
+            if not entry.startswith(_PARTY_PREFIX) or not (party := entry.removeprefix(_PARTY_PREFIX)):
+                raise ValueError(_describe_token(token, f'{", ".join(ROLES)} or "{_PARTY_PREFIX}NAME"'))
             if party != _trimmed(party):
                 yield token, "a name without surrounding spaces or invisible characters"
             elif len(unquote(party)) > 64:
@@ -207,15 +217,17 @@ def _members_of(text: str) -> Iterator[list[re.Match[str]]]:
 
 
 def _normalized(action: str, entry: str) -> str:
-    """Percent-decodes an entry, and trims it under "deny" only: a stray space must neither let a denied party in, nor
-    grant anything."""
+    """Percent-decodes a policy entry, and trims spaces and invisible characters from it if `action` is "deny".
+
+    Other entries are not trimmed: a stray space must neither let a denied party in, nor grant anything.
+    """
     if action == "deny" and entry not in ROLES:
-        entry = _PARTY + (_trimmed(name := entry.removeprefix(_PARTY)) or name)
+        entry = _PARTY_PREFIX + (_trimmed(name := entry.removeprefix(_PARTY_PREFIX)) or name)
     return unquote(entry)
 
 
 def _resembles(entry: str, folded: set[str]) -> bool:
-    name = _folded(entry.removeprefix(_PARTY))
+    name = _fold_name(entry.removeprefix(_PARTY_PREFIX))
     return not folded.isdisjoint((name, *_WORD.findall(name)))
 
 
@@ -223,5 +235,5 @@ def _trimmed(name: str) -> str:
     return "".join(filter(str.isprintable, name)).strip()
 
 
-def _folded(name: str) -> str:
+def _fold_name(name: str) -> str:
     return unicodedata.normalize("NFKC", name).casefold()

@@ -21,7 +21,7 @@ from .guard import Guard, facts_of
 from .policy import POLICY, Policy
 
 _REVIEW_SECONDS = 0.25  # between two reviews
-_KEPT_MESSAGE = "the previous one stays in effect"
+_PREVIOUS_KEPT_MESSAGE = "the previous one stays in effect"
 _SUSPENDED_MESSAGE = (
     "until it is corrected, all but a job's current members are refused (a policy with "
     '"suspend_if_unreadable": false would keep the previous file instead)'
@@ -30,10 +30,12 @@ _SUSPENDED_MESSAGE = (
 
 @dataclass(frozen=True)
 class Sources:
-    """Where a guard's credentials, policy and audit log come from.
+    """Where a Guard's credentials, policy and audit log come from.
 
-    folder: an identity's; if it is None, the secret is used. policy: by default the folder's, if it has one. is_drawn:
-    the secret is for one job. joins: a running job will decide whether to admit the process.
+    folder: the folder with the certificate and key (PYCOLL_IDENTITY). If it is None, they are made from `secret`.
+    policy: the policy file; by default the policy.json in `folder`, if there is one.
+    is_drawn: pycoll has generated the secret for this one job.
+    joins: the process is joining a running job, which will decide whether to admit it.
     """
 
     secret: str = field(default="", repr=False)
@@ -56,9 +58,9 @@ _guards: PerProcess[dict[Sources, Guard]] = PerProcess(lambda _: None)
 
 
 def guard_of_caller(operation: str, sources: Sources) -> Guard:
-    """Returns a guard without an audit log or a file watcher, as a short-lived command that contacts a job needs.
+    """Returns a Guard without an audit log or a file watcher, for a short-lived command that contacts a job.
 
-    Raises InvalidArgument and TransportError.
+    Raises InvalidArgument for invalid credentials or an invalid policy, and TransportError if there is no OpenSSL.
     """
     if sources.folder:
         guard = Guard(Credentials.read(operation, sources.folder), folder=sources.folder)
@@ -70,7 +72,10 @@ def guard_of_caller(operation: str, sources: Sources) -> Guard:
 
 
 def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
-    """Returns this process's guard for `sources`, created on first use. Raises InvalidArgument and TransportError."""
+    """Returns this process's Guard for `sources`, which is created on first use, with its audit log and file watcher.
+
+    Raises InvalidArgument for invalid credentials, policy or audit log, and TransportError if there is no OpenSSL.
+    """
     guards = _guards.get(dict)
     if sources not in guards:
         files = _FileWatcher(sources)
@@ -84,7 +89,7 @@ def guard_of_rank(sources: Sources, operation: str = "init") -> Guard:
 
 
 def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> None:
-    """Opens the guard's audit log, after checking that `verify` will accept what this process signs."""
+    """Opens the guard's audit log, after checking that `pycoll audit verify` will accept what this process signs."""
     if guard.identity.role not in SIGNING_ROLES:
         raise InvalidArgument(
             f"{operation}: PYCOLL_AUDIT is set for {guard.identity}, wanted a member or an admin to sign it"
@@ -108,8 +113,10 @@ def _open_audit(operation: str, guard: Guard, sources: Sources, path: Path) -> N
 
 
 class _FileWatcher:
-    """Reloads a guard's files when they change. An unreadable file may be half written, so it is read again before
-    access is suspended."""
+    """Reloads a Guard's policy, certificate, key and revocation files when they change.
+
+    An unreadable policy or revocation file may be half written, so it is read once more before access is suspended.
+    """
 
     def __init__(self, sources: Sources) -> None:
         self._sources, self._folder = sources, sources.folder
@@ -120,7 +127,7 @@ class _FileWatcher:
             self._loaders |= {sources.folder / name: self._load_identity for name in (CERTIFICATE, KEY)}
             self._loaders[sources.folder / REVOCATIONS] = self._load_revocations
         self._stamps = {path: _file_stamp(path) for path in self._loaders}
-        self._failed: set[Path] = set()
+        self._unreadable_paths: set[Path] = set()
 
     def follow(self, guard: Guard) -> None:
         while True:
@@ -128,13 +135,15 @@ class _FileWatcher:
             self._reload(guard)
             try:
                 guard.review()
-                guard.unreadable &= {path.name for path in self._failed}  # Corrected files are in effect only now.
+                guard.unreadable &= {
+                    path.name for path in self._unreadable_paths
+                }  # Corrected files are in effect only now.
             except Exception as error:  # Later revocations and evictions need this thread.
                 log.warning("secure: the members' certificates could not be rechecked: %r", error)
 
     def _reload(self, guard: Guard) -> None:
         before, self._stamps = self._stamps, {path: _file_stamp(path) for path in self._loaders}
-        failed, self._failed = self._failed, set()
+        failed, self._unreadable_paths = self._unreadable_paths, set()
         for path, load in self._loaders.items():
             if not (has_changed := before[path] != self._stamps[path]) and path not in failed:
                 continue
@@ -142,12 +151,14 @@ class _FileWatcher:
                 load(guard)
             except (Error, OSError) as error:
                 if load == self._load_identity:
-                    log.warning("%s; %s", error, _KEPT_MESSAGE)
+                    log.warning("%s; %s", error, _PREVIOUS_KEPT_MESSAGE)
                     continue
-                self._failed.add(path)
+                self._unreadable_paths.add(path)
                 if path in failed and (has_changed or path.name not in guard.unreadable):
                     log.warning(
-                        "%s; %s", error, _SUSPENDED_MESSAGE if guard.policy.suspend_if_unreadable else _KEPT_MESSAGE
+                        "%s; %s",
+                        error,
+                        _SUSPENDED_MESSAGE if guard.policy.suspend_if_unreadable else _PREVIOUS_KEPT_MESSAGE,
                     )
                     guard.unreadable |= {path.name}
 

@@ -23,13 +23,15 @@ class _Offer(NamedTuple):
 
 
 class RevocationUpdates:
-    """A queue of new revocation lists. Any thread may offer lists and note peers. is_spread: False if other ranks may
-    lack the lists in effect."""
+    """A queue of new revocation lists that are yet to take effect. Any thread may call offer() and note_peer().
+
+    is_spread: False if other ranks may lack the lists that are in effect here.
+    """
 
     def __init__(self) -> None:
         self.is_spread = True
         self._offers: deque[_Offer] = deque()  # One stays here until it is in effect, so that a newcomer inherits it.
-        self._applying = threading.Lock()
+        self._apply_lock = threading.Lock()
         #: For each CA of a peer: the lists under which it was last checked, or None if it is known or was warned of.
         self._issuers: dict[Any, Revocations | None] = {}
 
@@ -57,11 +59,15 @@ class RevocationUpdates:
     def apply(
         self, credentials: Credentials, spread: Callable[[bytes], object], take: Callable[[Sequence[Any]], object]
     ) -> None:
-        """Puts the queued lists into effect. They are passed on first, while revoked ranks can still be reached."""
-        with self._applying:
+        """Puts the queued revocation lists into effect.
+
+        spread: sends lists, in DER, to other ranks. It is called first, while revoked ranks can still be reached.
+        take: installs the new lists in this process.
+        """
+        with self._apply_lock:
             offers, former = self._offers.copy(), credentials.revocations
             try:
-                new = _select_new(offers, credentials) if offers or former.is_outdated else []
+                new = _select_new_lists(offers, credentials) if offers or former.is_outdated else []
                 unspread, self.is_spread = new if self.is_spread else [*former.lists, *new], True
                 try:
                     if unspread:
@@ -98,8 +104,8 @@ class RevocationUpdates:
                 self._issuers[issuer] = revocations
 
 
-def _select_new(offers: Sequence[_Offer], credentials: Credentials) -> list[Any]:
-    """Returns the offered lists that are to take effect, and logs what becomes of the others."""
+def _select_new_lists(offers: Sequence[_Offer], credentials: Credentials) -> list[Any]:
+    """Returns the offered revocation lists that are to take effect, and logs any that are ignored or limited."""
     merged = credentials.with_lists([each for offer in offers for each in offer.lists]).revocations
     former = {each.signature for each in credentials.revocations.lists}
     offered = {each.signature for offer in offers for each in offer.lists} - former

@@ -27,8 +27,11 @@ from .signers import Signer, as_signer, comparable, named_like, signer_of
 
 
 class RevocationList:
-    """A revocation list with its signer. signed: the list as `cryptography` has parsed it. known: the certificates of
-    the CAs that may have signed it."""
+    """A certificate revocation list with its signer.
+
+    signed: the list as `cryptography` has parsed it.
+    known: the certificates of the CAs that may have signed it.
+    """
 
     def __init__(self, signed: Any, known: Sequence[Any]) -> None:
         self.signed, self.signer, self.date = signed, signer_of(signed, known), signed.last_update_utc
@@ -75,22 +78,24 @@ class RevocationList:
 
 
 class Revocations:
-    """A set of revocation lists, which tells whether a certificate is revoked. known: the CAs' certificates, whose
-    revocation covers all below them.
+    """A set of revocation lists, which tells whether a certificate is revoked.
+
+    known: the certificates of the CAs. Revoking a CA revokes all certificates below it.
 
     Attributes:
-        kept: the lists that count, the latest first. `lists` has them as they were given.
-        replaced: each of the others, with one that replaces it.
+        kept: the RevocationLists in effect, the latest first.
+        lists: the same lists, as `cryptography` objects.
+        replaced: maps each superseded list to a list that supersedes it.
     """
 
     def __init__(self, lists: Iterable[Any], known: Sequence[Any]) -> None:
-        self._known, self._made = known, now()
+        self._known_authorities, self._created_at = known, now()
         parsed = [RevocationList(each, known) for each in {each.signature: each for each in lists}.values()]
         parsed.sort(key=lambda each: (each.date, each.number or 0, each.signed.signature), reverse=True)
-        self.replaced = {old: new for new in reversed(parsed) for old in parsed if new.replaces(old, self._made)}
+        self.replaced = {old: new for new in reversed(parsed) for old in parsed if new.replaces(old, self._created_at)}
         self.kept = [each for each in parsed if each not in self.replaced]
         self.lists = tuple(each.signed for each in self.kept)
-        self._verdicts: dict[Identity, bool] = {}
+        self._is_revoked_cache: dict[Identity, bool] = {}
 
     @property
     def digest(self) -> str:
@@ -100,32 +105,32 @@ class Revocations:
     @property
     def is_outdated(self) -> bool:
         """Whether a list that was dated in the future has become valid, so that it may now replace others."""
-        return any(self._made < each.date <= now() for each in self.kept)
+        return any(self._created_at < each.date <= now() for each in self.kept)
 
     def covers(self, identity: Identity) -> bool:
-        if identity not in self._verdicts:
-            self._verdicts[identity] = bool(self.kept) and (
-                self.names(identity) or signer_of(identity.certificate, self._known) in self._revoked_signers
+        if identity not in self._is_revoked_cache:
+            self._is_revoked_cache[identity] = bool(self.kept) and (
+                self.names(identity)
+                or signer_of(identity.certificate, self._known_authorities) in self._revoked_signers
             )
-        return self._verdicts[identity]
+        return self._is_revoked_cache[identity]
 
     def names(self, identity: Identity) -> bool:
         """Whether the certificate itself is revoked, and not only a CA above it."""
-        return self._is_listed(identity.serial, signer_of(identity.certificate, self._known))
+        return self._is_listed(identity.serial, signer_of(identity.certificate, self._known_authorities))
 
     def _is_listed(self, serial: int, signer: Signer) -> bool:
         # A CA that has changed its key may revoke the old key's certificates in the new key's list only.
         named = [each for each in self.kept if each.signer.name == signer.name]
         own = [each for each in named if each.signer.may_be(signer)] or named
         lifts = {each: each.lifts(serial) for each in own if serial in each.serials}
-        deltas = [each for each in lifts if lifts[each] and each.base is not None and each.date <= self._made]
+        deltas = [each for each in lifts if lifts[each] and each.base is not None and each.date <= self._created_at]
         return any(not (lifts[each] or any(delta.is_later(each) for delta in deltas)) for each in lifts)
 
     @cached_property
     def _revoked_signers(self) -> set[Signer]:
-        """The signers that are revoked. A CA may have several certificates for a key, and is revoked once all of them
-        are."""
-        above = {each: signer_of(each, self._known) for each in self._known}
+        """The known CAs that are revoked. A CA with several certificates for one key is revoked once they all are."""
+        above = {each: signer_of(each, self._known_authorities) for each in self._known_authorities}
         listed = {each for each, signer in above.items() if self._is_listed(each.serial_number, signer)}
         revoked: set[Signer] = set()
         while listed:
@@ -140,18 +145,20 @@ class Revocations:
 
         For a CA whose certificate this process lacks, only a new TLS handshake can tell for sure.
         """
-        if self is since or named_like(name := comparable(issuer), self._known):
+        if self is since or named_like(name := comparable(issuer), self._known_authorities):
             return False
         return any(since.lacks(each) for each in self.kept if each.signer.name != name)
 
     def is_foreign(self, given: RevocationList) -> bool:
-        """Whether a list is from an unrelated CA. An unknown issuer may still be a known CA's parent, or a peer's
-        intermediate CA."""
-        if given.signer.key or named_like(given.signer.name, self._known):
+        """Whether a revocation list is from an unrelated CA.
+
+        An unknown issuer does not count as unrelated if it may be a known CA's parent, or a peer's intermediate CA.
+        """
+        if given.signer.key or named_like(given.signer.name, self._known_authorities):
             return not given.signer.key
-        if any(comparable(each.issuer) == given.signer.name for each in self._known):
+        if any(comparable(each.issuer) == given.signer.name for each in self._known_authorities):
             return False
-        constraints = (extension(each, x509.BasicConstraints) for each in self._known)
+        constraints = (extension(each, x509.BasicConstraints) for each in self._known_authorities)
         return all(each and each.path_length == 0 for each in constraints)
 
     def caveat(self, given: RevocationList) -> str:

@@ -15,10 +15,11 @@ from .certificates import extension, fingerprint
 
 
 class Signer(NamedTuple):
-    """The CA that has signed something.
+    """The CA that has signed a certificate or a revocation list.
 
-    name: as comparable() gives it. key: the fingerprint of a known CA's key, or "". key_id: the key id of any other CA,
-    or b"".
+    name: the CA's name, normalized by comparable().
+    key: the fingerprint of its key, if the CA's certificate is known, else "".
+    key_id: for an unknown CA, the authority key identifier in what it signed, else b"".
     """
 
     name: Any
@@ -30,7 +31,7 @@ class Signer(NamedTuple):
 
 
 def comparable(name: Any) -> Any:
-    """Returns a name in a form that compares as in OpenSSL, which ignores case and repeated spaces."""
+    """Returns an X.509 name in a form that compares as in OpenSSL, which ignores case and repeated spaces."""
     return tuple(frozenset((each.oid, *str(each.value).lower().split()) for each in part) for part in name.rdns)
 
 
@@ -39,7 +40,7 @@ def as_signer(authority: Any) -> Signer:
 
 
 def named_like(name: Any, known: Sequence[Any]) -> list[Any]:
-    """Returns the CA certificates in `known` whose subject is `name`, which is as comparable() gives it."""
+    """Returns the CA certificates in `known` whose subject is `name`, an X.509 name normalized by comparable()."""
     return [each for each in known if comparable(each.subject) == name]
 
 
@@ -72,8 +73,10 @@ def check_signatures(operation: str, path: Path, content: Sequence[Any], known: 
 
 
 def _has_signed(key: Any, signed: Any) -> bool:
-    """Whether `key` has signed a certificate or a list. The checks of `cryptography` would refuse SHA-1, which OpenSSL
-    accepts."""
+    """Whether the public key `key` verifies the signature of a certificate or a revocation list.
+
+    The ready-made checks of `cryptography` are not used, since they refuse SHA-1, which OpenSSL accepts.
+    """
     content = signed.tbs_certificate_bytes if isinstance(signed, x509.Certificate) else signed.tbs_certlist_bytes
     scheme: tuple[Any, ...] = ()
     try:

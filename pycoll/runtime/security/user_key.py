@@ -19,7 +19,10 @@ def key_file() -> Path:
 
 
 def read_secret() -> str:
-    """Returns the secret in the key file, which it creates if needed. Raises InvalidArgument."""
+    """Returns the secret in the per-user key file, which it creates if needed.
+
+    Raises InvalidArgument if the file cannot be created or read, or is empty.
+    """
     path = key_file()
     try:
         _create(path)
@@ -37,8 +40,11 @@ def read_secret() -> str:
 
 
 def user_secret() -> str:
-    """Returns the secret in the key file, or a random one if that is unusable. A job on one machine needs no file, and
-    a job on several then fails with keys_differ()."""
+    """Returns the secret in the per-user key file, or a random secret if the file is unusable.
+
+    A job on one machine works with the random secret. A job on several machines then fails with the message of
+    keys_differ(), which names the file's problem.
+    """
     global _last_error
     try:
         secret, _last_error = read_secret(), ""
@@ -56,8 +62,10 @@ def keys_differ() -> str:
 
 
 def _create(path: Path) -> None:
-    """Creates the key file unless it exists. Among ranks that share a home folder, exactly one writes it. Raises
-    OSError."""
+    """Creates the key file unless it exists. Raises OSError.
+
+    Among ranks that share a home folder, exactly one writes it.
+    """
     if os.path.lexists(path):
         return
     if not path.is_absolute():
