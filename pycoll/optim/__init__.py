@@ -1,4 +1,4 @@
-"""Torch optimizers wrapped, so that ranks average gradients or parameters. See docs/reference/optimizers.md."""
+"""Wrappers of torch optimizers that average gradients or parameters over ranks. See docs/reference/optimizers.md."""
 
 from typing import TYPE_CHECKING
 

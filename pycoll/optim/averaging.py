@@ -23,7 +23,7 @@ from .strategy import Closure, Strategy
 class GradientAveraging(Strategy):
     """The strategy in which every rank steps with the mean of all ranks' gradients.
 
-    builder: makes the buckets, and holds their codec.
+    builder: makes the gradient buckets, and holds the codec that compresses them.
     """
 
     def __init__(
@@ -31,7 +31,9 @@ class GradientAveraging(Strategy):
     ) -> None:
         self._group, self._parameters, self._buckets, self._builder = group, parameters, buckets, builder
         self._reducer = buckets.reducer
-        self._random = SharedRandom(parameters.optimizer) if SharedRandom.is_needed(parameters.optimizer) else None
+        self._shared_random = (
+            SharedRandom(parameters.optimizer) if SharedRandom.is_needed(parameters.optimizer) else None
+        )
 
     def add(self, trained: list[Named]) -> None:
         self._builder.add()
@@ -116,8 +118,8 @@ class GradientAveraging(Strategy):
         self._group.bypass.begin_step()
         if closure is None:
             self._average()
-        if self._random:
-            self._random.begin_step(is_compared=closure is None and self._group.are_replicas)
+        if self._shared_random:
+            self._shared_random.begin_step(is_compared=closure is None and self._group.are_replicas)
         return None if closure is None else partial(self._evaluate, closure)
 
     @not_traced
@@ -129,7 +131,7 @@ class GradientAveraging(Strategy):
 
     @not_traced
     def _after_update(self) -> None:
-        if (random := self._random) and random.before:
+        if (random := self._shared_random) and random.before:
             self._group.repeat(lambda: random.end_step(self._group.comm, self._parameters.trained))
         self._reducer.end_step()
         self._buckets.is_averaged = False
@@ -170,7 +172,7 @@ class GradientAveraging(Strategy):
 
 
 def match_strides(optimizer: torch.optim.Optimizer) -> None:
-    """Gives the gradients of fused groups their parameters' strides.
+    """Gives each gradient its parameter's strides, in the parameter groups that have fused=True.
 
     Fused kernels ignore strides, and a model may have become channels_last since its buckets were made.
     """

@@ -10,7 +10,7 @@ from ..base.device_arrays import versioned
 from ..comm import Communicator, ContinuingCommunicator
 from ..training.state.equal_tensors import EqualTensors
 
-_first_bytes: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
+_stats_after_first_broadcast: weakref.WeakKeyDictionary[Communicator, dict[str, int]] = weakref.WeakKeyDictionary()
 _equal_tensors: weakref.WeakKeyDictionary[Communicator, EqualTensors] = weakref.WeakKeyDictionary()
 
 
@@ -48,9 +48,9 @@ def broadcast_model(
 
 
 def on_host(state: Any) -> Any:
-    """Returns a state with its tensors on the CPU, so that it takes no memory on the receiver's current device.
+    """Returns a state dict with its tensors on the CPU, so that it takes no GPU memory on the rank that receives it.
 
-    Optimizers move what they load to their parameters' device.
+    Optimizers move loaded state to their parameters' device.
     """
     if isinstance(state, torch.Tensor):
         return state.cpu()
@@ -62,7 +62,9 @@ def on_host(state: Any) -> Any:
 
 
 def group_facts(optimizer: torch.optim.Optimizer, names: Mapping[int, str]) -> list[tuple[str, str]]:
-    """Describes the parameter groups for a comparison between ranks, since broadcast_state_dict() needs equal groups.
+    """Returns (label, value) pairs that describe the parameter groups, for ranks to compare.
+
+    broadcast_state_dict() needs the same groups on all ranks.
 
     names: each parameter's name, by its id.
     """
@@ -106,13 +108,15 @@ def _is_same(one: Any, other: Any) -> bool:
 
 def note_first_broadcast(comm: Communicator) -> None:
     """Records the bytes sent so far as those of the initial broadcast, which training_stats() leaves out."""
-    _first_bytes[comm] = comm.stats()
+    _stats_after_first_broadcast[comm] = comm.stats()
 
 
 def training_stats(comm: Communicator | ContinuingCommunicator) -> dict[str, Any]:
-    """Returns comm.stats() without the bytes of the first broadcast, which may exceed those of a whole compressed
-    run."""
+    """Returns comm.stats() without the bytes of the initial model broadcast.
+
+    That broadcast may send more than a whole training run with compression.
+    """
     current = comm.current if isinstance(comm, ContinuingCommunicator) else comm
     stats = current.stats()
-    first = _first_bytes.get(current, {})
+    first = _stats_after_first_broadcast.get(current, {})
     return stats | {name: stats[name] - first.get(name, 0) for name in ("wire_bytes", "saved_bytes")}

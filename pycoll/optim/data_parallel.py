@@ -29,7 +29,7 @@ from .wrapper import OptimizerWrapper
 
 
 class DataParallelOptimizer(OptimizerWrapper):
-    """The base of the optimizers that average gradients. Each subclass has its own hook, average and step."""
+    """The base class of optimizers that average gradients. Subclasses implement the hook, the average and step()."""
 
     def _take_arguments(
         self,
@@ -80,7 +80,10 @@ class DataParallelOptimizer(OptimizerWrapper):
             self._group.recovery.start(self._comm)
 
     def _choose_first(self, describe: Callable[[Workload], Workload]) -> None:
-        """Lets "auto" compress the first step on a slow link. Collective."""
+        """Lets codec="auto" choose before the first step, so that a slow link is compressed at once. Collective.
+
+        describe: adds what is specific to this optimizer to the Workload that the choice is based on.
+        """
         reducer = self._reducer
         if reducer.auto and (compression := reducer.compression):
             contents = [
@@ -206,9 +209,10 @@ class DataParallelOptimizer(OptimizerWrapper):
         self._group.model.broadcast(self._comm, [parameter for _, parameter in self._parameters.trained], given, root)
 
     def _raise_pending_loss(self) -> None:
-        """Raises a rank failure that is pending on a device, after work that is not repeated.
+        """Waits for the GPU's collectives, and raises if a rank was lost in them. Only with on_failure="continue".
 
-        Otherwise the next step would recover, and use that work's incomplete result.
+        Call it after work that recovery does not repeat. Otherwise the next step would recover from the loss, and use
+        that work's incomplete result.
         """
         if self.goes_on:
             await_devices(self._comm)

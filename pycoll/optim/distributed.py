@@ -1,6 +1,6 @@
 """Data-parallel training: a wrapper that averages gradients over ranks before any torch optimizer's step.
 
-This is its interface and its checkpoints. averaging.py has the method: hook, bucket, all-reduce and step.
+This module has the public interface and checkpointing. The gradient hook, all-reduce and step are in averaging.py.
 """
 
 import weakref

@@ -19,7 +19,10 @@ from .strategy import Closure, Strategy
 
 
 class ErrorResetStrategy(Strategy):
-    """Trains with an ErrorReset, and keeps gradient-based decisions (clipping, overflow) equal on all ranks."""
+    """The strategy in which each rank steps with its own gradients, and ranks average compressed parameter changes.
+
+    ErrorReset does the exchange. This class also gives all ranks the same gradient norm and overflow decision.
+    """
 
     has_own_state = True
 
@@ -69,7 +72,10 @@ class ErrorResetStrategy(Strategy):
         return norm
 
     def _run_with_recovery[Result](self, work: Callable[[Communicator], Result]) -> Result:
-        """Runs collective work with recovery. A lost rank also interrupts the exchange in flight, which is rewound."""
+        """Runs collective work, and repeats it if a rank is lost and on_failure is "continue".
+
+        A loss also interrupts the all-reduce of parameter changes that is in flight, so that is prepared again.
+        """
         return self._group.repeat(lambda: work(self._group.comm), lambda _: self.reset.rewind())
 
     @compiles_callees
@@ -131,7 +137,9 @@ def read_changes(
 ) -> list[dict[str, Any]]:
     """Validates the "pycoll" entries of the ranks' saved states, and returns the error reset state for load().
 
-    Changes nothing, and warns about state that is dropped.
+    Changes nothing.
+
+    is_wanted: the optimizer will use error reset. If False, returns [], and warns if saved state is thereby dropped.
     """
     parts = [each.part("error_reset") for each in saved if "error_reset" in each.state]
     if is_wanted:

@@ -27,15 +27,17 @@ class OptimizerFollower(Follower):
     def survivors(self, members: Collection[int]) -> Communicator | None:
         """Removes the job's lost ranks from the optimizer, and returns the optimizer's communicator. Collective.
 
-        members: the job's current members. Returns None if ranks may disagree on that communicator.
+        Returns None unless `in_lockstep` is set, since ranks may then have different communicators.
+
+        members: the job's current members.
         """
         if not self.in_lockstep:
             return None
-        comm = self._current()
+        comm = self._current_comm()
         if not (comm.closed or set(comm.members) <= set(members)):
             self.barrier()
-        return self._current()
+        return self._current_comm()
 
-    def _current(self) -> Communicator:
+    def _current_comm(self) -> Communicator:
         comm = self.comm()
         return recovery_of(comm).comm if isinstance(comm, ContinuingCommunicator) else comm

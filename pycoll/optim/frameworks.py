@@ -7,7 +7,7 @@ from ..errors import InvalidArgument
 
 
 def distribute_keras(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Returns the distributed optimizer if these arguments have a Keras 3 optimizer, and None otherwise."""
+    """Distributes and returns the optimizer in these DistributedOptimizer arguments if it is Keras 3's; else None."""
     optimizers = getattr(sys.modules.get("keras"), "optimizers", None)
     if not isinstance(args[0] if args else kwargs.get("optimizer"), getattr(optimizers, "Optimizer", ())):
         return None
@@ -19,7 +19,10 @@ def distribute_keras(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 
 class TakesKeras:
-    """A base class whose constructor returns a Keras optimizer if given one. Python then skips __init__."""
+    """A mixin whose __new__ returns a distributed Keras optimizer if it is given a Keras optimizer.
+
+    That is not an instance of the class, so Python skips __init__.
+    """
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Any:
         return distribute_keras(args, kwargs) or super().__new__(cls)

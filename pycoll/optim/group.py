@@ -23,8 +23,11 @@ from .wrapper import OptimizerWrapper
 class Group:
     """Runs an optimizer's collectives on `comm`, which is replaced when ranks are lost or join.
 
-    A round is one averaging of all gradients. recovery: given with on_failure="continue". regroup: the method that
-    moves the optimizer `owner` to the survivors' communicator.
+    A round is one averaging of all gradients.
+
+    owner: the optimizer.
+    recovery: repeats work that a lost rank has interrupted. None unless on_failure is "continue".
+    regroup: the method of `owner` that moves it to the survivors' communicator.
     """
 
     def __init__(
@@ -50,11 +53,11 @@ class Group:
 
     @property
     def are_replicas(self) -> bool:
-        """Whether several ranks must end a step with the same weights. Ranks with their own options need not."""
+        """Whether there are several ranks that must end each step with equal weights, so no `own_options` are set."""
         return self.comm.size > 1 and not self._owner.own_options
 
     def repeat[Result](self, work: Callable[[], Result], undo: Callable[[Error], object] | None = None) -> Result:
-        """Runs collective work. With recovery, repeats it until it completes without losing a rank."""
+        """Runs collective work. With on_failure="continue", repeats it until it completes without losing a rank."""
         return self.recovery.run(work, undo, self._regroup()) if self.recovery else work()
 
     # A step, in the order of the calls.
@@ -65,7 +68,10 @@ class Group:
             raise Error(f"{self.caller} was closed; step with the optimizer that it wrapped, or build another")
 
     def run_round(self, average: Callable[[], object], undo: Callable[[], object]) -> None:
-        """Runs the collectives of one round, again if a rank is lost. `average` calls after_launches()."""
+        """Runs average(), the collectives of one gradient averaging. After a lost rank, calls undo() and repeats them.
+
+        average() must call after_launches().
+        """
         rounds = self._options.rounds
 
         def work() -> None:
@@ -79,14 +85,17 @@ class Group:
         self.repeat(work, restore)
 
     def after_launches(self) -> None:
-        """Starts the small collectives that accompany a round's buckets, once those are launched."""
+        """Starts the comparison of optimizer options, if due, and the broadcast of BatchNorm-like running statistics.
+
+        Call it once all gradient buckets are launched.
+        """
         if self.recovery:
             self.recovery.begin_average(self.comm)
         self._options.count_round(self._owner.own_options)
         self.model.statistics.post(self.comm)
 
     def end_round(self) -> None:
-        """Finishes the round's comparison of options. Raises MismatchError on all ranks if they differ."""
+        """Waits for the comparison of optimizer options, if any. Raises MismatchError on all ranks if they differ."""
         self._options.wait()
         if self.recovery:
             self.recovery.end_average(self.comm)
@@ -106,7 +115,10 @@ class Group:
         self._checksums.may_differ = self._checksums.is_on
 
     def check_weights(self, trained: list[Named]) -> None:
-        """Compares weights that may differ: repairs rounding, or raises MismatchError on all ranks. Collective."""
+        """Compares the ranks' weights, if there is reason to think that they differ. Collective.
+
+        Repairs differences due to rounding, and raises MismatchError on all ranks for larger ones.
+        """
         if self._checksums.may_differ and self.are_replicas:
             self._checksums.discard()
             self.model.note_mismatch()
@@ -114,7 +126,7 @@ class Group:
                 self._checksums.note_repair()
 
     def end_step(self, trained: list[Named]) -> None:
-        """Checks the replicas and shares buffers, after the parameters have been updated. Collective."""
+        """Checks that the ranks' weights are equal, and broadcasts changing buffers, after an update. Collective."""
         self.bypass.end_step()
         self.check_weights(trained)
         if self.comm.size > 1:

@@ -8,12 +8,12 @@ from .frameworks import distribute_keras
 
 
 def avoids_torch() -> bool:
-    """Whether the program is more likely one for Keras, which should not have to import torch."""
+    """Whether the program seems to use Keras: torch is not imported, and Keras is imported or torch not installed."""
     return not sys.modules.get("torch") and ("keras" in sys.modules or not importlib.util.find_spec("torch"))
 
 
 class LazyDistributedOptimizer:
-    """A proxy for the class DistributedOptimizer, which imports it for anything but a Keras optimizer."""
+    """Stands in for the class DistributedOptimizer. Any use but wrapping a Keras optimizer imports the real class."""
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         return distribute_keras(args, kwargs) or self._load()(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""The eval() and train() of optimizers that change the weights in them, as schedule-free ones do."""
+"""Support for optimizers whose eval() and train() methods change the weights, as schedule-free optimizers do."""
 
 import weakref
 from collections.abc import Callable
@@ -17,7 +17,7 @@ def has_modes(optimizer: object) -> bool:
 
 
 def intercept_modes(optimizer: torch.optim.Optimizer, switch: Switch) -> None:
-    """Routes eval() and train() through a wrapper's method, for as long as the wrapper lives.
+    """Routes the optimizer's eval() and train() through the bound method `switch`, for as long as its object lives.
 
     The methods are replaced on the wrapped optimizer, since scripts call them on either object.
     """

@@ -16,9 +16,11 @@ def is_matrix(tensor: torch.Tensor) -> bool:
 
 
 def add_orthogonalized_(matrix: torch.Tensor, gain: float, orthogonal_gain: float, batch_elements: int) -> None:
-    """Replaces each block by `gain` times itself, plus its orthogonalization at `orthogonal_gain` times its norm.
+    """Replaces each block B of the matrix, in place, by gain * B + orthogonal_gain * |B| * O.
 
-    batch_elements: about so many are processed at once, in temporary memory.
+    O is B orthogonalized as in Muon and scaled to a Frobenius norm of 1. Blocks have at most 128 by 8192 elements.
+
+    batch_elements: roughly how many elements are processed at once, which bounds the temporary memory.
     """
     tiny = torch.finfo(matrix.dtype).tiny
     with torch.autocast(matrix.device.type, enabled=False):

@@ -15,7 +15,7 @@ class RunningStatistics:
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         # Asking a module for an attribute would cost more than all the rest.
         self._buffer_locations = [(vars(entry.module())["_buffers"], entry.attribute) for entry in entries]
-        self._pending: tuple[Callable[[], object], torch.Tensor, list[torch.Tensor]] | None = None
+        self._pending_broadcast: tuple[Callable[[], object], torch.Tensor, list[torch.Tensor]] | None = None
 
     @staticmethod
     def takes(entry: Entry) -> bool:
@@ -32,12 +32,12 @@ class RunningStatistics:
             # Within a node, handing the call to another thread would take longer than the call.
             is_near = comm.node_size == comm.size
             finish = partial(comm.broadcast, flat, 0) if is_near else comm.broadcast(flat, 0, wait=False).wait
-            self._pending = finish, flat, tensors if comm.rank else []
+            self._pending_broadcast = finish, flat, tensors if comm.rank else []
 
     def wait(self) -> None:
         """Finishes the broadcast that post() has started, if any."""
-        if self._pending:
-            (finish, flat, tensors), self._pending = self._pending, None
+        if self._pending_broadcast:
+            (finish, flat, tensors), self._pending_broadcast = self._pending_broadcast, None
             finish()
             if tensors:  # Autograd is not told, since a graph that the script has retained may have saved them.
                 parts = flat.split_with_sizes(list(map(torch.Tensor.numel, tensors)))

@@ -180,8 +180,8 @@ class ShardedOptimizer(DividedOptimizer):
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state shard. Load it on the same rank, or a list of all shards on any number of ranks.
 
-        An unsharded optimizer can load only a :meth:`full_state_dict`. With a codec, the key ``"pycoll"`` holds what
-        this rank has not sent yet. On the same ranks, training resumes bit for bit.
+        An unsharded optimizer can load only a :meth:`full_state_dict`. With a codec, the key ``"pycoll"`` holds the
+        compression errors that this rank has not sent yet. On the same ranks, training resumes bit for bit.
         """
         return self._per_rank({**self._shard_state(), **self._codec_state()})
 

@@ -34,57 +34,59 @@ class _Contents(NamedTuple):
 
 
 class SharedModel:
-    """Keeps buffers and frozen layers equal, except those that only some ranks have, or have in another shape.
+    """Keeps a model's buffers and frozen layers equal on all ranks.
 
-    shares_statistics: the optimizer broadcasts the running statistics in each step, through `statistics`. Otherwise
-    each rank keeps its own running statistics during training.
+    Tensors that some rank lacks, or has in another shape, are left alone.
+
+    shares_statistics: the optimizer broadcasts running statistics (such as BatchNorm's) in each step, through
+        `statistics`. Otherwise each rank keeps its own during training.
     """
 
     def __init__(self, caller: str, *, shares_statistics: bool = False) -> None:
         self._shares_statistics = shares_statistics
-        self._caller, self._checks = caller, on_divergence() != "off"
+        self._caller, self._checks_divergence = caller, on_divergence() != "off"
         self._entries: dict[str, Entry] = {}
         self._layers: dict[str, Layer] = {}
         self._meshes: list[object] = []
         self._at_start: dict[str, _Contents] = {}
-        self._kept: list[tuple[Entry, torch.Tensor]] = []
+        self._buffer_copies: list[tuple[Entry, torch.Tensor]] = []
         # These are the same on all ranks.
-        self._changing: list[str] = []  # These buffers are broadcast after each step.
-        self._running: set[str] = set()  # These are the keys of `statistics`.
+        self._changing_buffer_keys: list[str] = []  # These buffers are broadcast after each step.
+        self._running_statistic_keys: set[str] = set()  # These are the keys of `statistics`.
         self.statistics = RunningStatistics()
         self._differing_frozen: dict[str, _Contents] = {}  # These frozen tensors differed in the first step.
-        self._is_due = self._is_first = False
+        self._is_comparison_due = self._is_first_step = False
 
     def broadcast(
         self, comm: Communicator, trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor], root: int = 0
     ) -> None:
-        """Finds the model of the `given` parameters, and overwrites the rest of it with rank `root`'s. Collective."""
+        """Broadcasts rank `root`'s buffers and frozen layers, in the model of the `given` parameters. Collective."""
         self._entries, self._layers = find_untrained(trained, given)
         self._meshes = list({getattr(each, "device_mesh", None) for each in given})
         own, differing = self._compare(comm, self._entries)
         keys = [key for key in differing if not self._entries[key].trainable]
         frozen = [self._entries[key].tensor for key in keys if not self._entries[key].is_buffer]
         broadcast_tensors(comm, [each for each in frozen if each is not None], root, local)
-        self._send(comm, [key for key in keys if self._entries[key].is_buffer], root)
+        self._broadcast_buffers(comm, [key for key in keys if self._entries[key].is_buffer], root)
         self._at_start = own | {key: differing[key][root] for key in keys}
         self.restart()
 
     def restart(self) -> None:
-        """Treats the next step as the first, as a newcomer does."""
-        self._changing, self._differing_frozen = [], {}
-        self._running, self.statistics = set(), RunningStatistics()
-        self._is_due = self._is_first = True
+        """Makes the next step compare all buffers and frozen layers, as the first step of a joining rank does."""
+        self._changing_buffer_keys, self._differing_frozen = [], {}
+        self._running_statistic_keys, self.statistics = set(), RunningStatistics()
+        self._is_comparison_due = self._is_first_step = True
 
     def buffers(self) -> Iterator[Named]:
         """Yields the buffers that should be equal between steps, for the replica check."""
         for key, entry in sorted(self._with_late_buffers().items()):
-            is_left_out = key in self._running if self._shares_statistics else entry.is_only_written
+            is_left_out = key in self._running_statistic_keys if self._shares_statistics else entry.is_only_written
             if entry.is_shared and not is_left_out and (memory := self._memory(entry)) is not None:
                 yield key, memory
 
     def note_mismatch(self) -> None:
         """Makes the next step compare the buffers. All ranks call it."""
-        self._is_due = True
+        self._is_comparison_due = True
 
     def end_step(self, repeat: Repeat) -> None:
         """Broadcasts the buffers that training changes. Collective.
@@ -93,32 +95,34 @@ class SharedModel:
         """
         if self._differing_frozen:
             self._check_differing_frozen(repeat)
-        if self._is_due:
+        if self._is_comparison_due:
             self._broadcast_differing(repeat, with_statistics=self._shares_statistics)
-        elif self._changing:
-            repeat(lambda comm: self._send(comm, self._changing))
+        elif self._changing_buffer_keys:
+            repeat(lambda comm: self._broadcast_buffers(comm, self._changing_buffer_keys))
 
     def synchronize(self, repeat: Repeat) -> None:
         """Does what end_step() does, and also broadcasts rank 0's running statistics. Collective."""
-        if self._is_due or self._entries:
+        if self._is_comparison_due or self._entries:
             self._broadcast_differing(repeat, with_statistics=True)
         if self._differing_frozen:
             self._check_differing_frozen(repeat)
 
     def keep_buffers(self) -> None:
         """Copies the buffers that training changes, for kept_buffers()."""
-        entries = (entry for key, entry in self._entries.items() if entry.is_running or key in self._changing)
-        self._kept = self._clone_entries(entry for entry in entries if entry.is_shared)
+        entries = (
+            entry for key, entry in self._entries.items() if entry.is_running or key in self._changing_buffer_keys
+        )
+        self._buffer_copies = self._clone_entries(entry for entry in entries if entry.is_shared)
 
     def drop_kept_buffers(self) -> None:
         """Drops the copies of keep_buffers(), because the weights that they belong to were replaced."""
-        self._kept = []
+        self._buffer_copies = []
 
     @contextmanager
     def kept_buffers(self) -> Iterator[None]:
         """Temporarily gives the model the buffers of the last keep_buffers()."""
-        present = self._clone_entries(entry for entry, _ in self._kept)
-        for entry, values in self._kept:
+        present = self._clone_entries(entry for entry, _ in self._buffer_copies)
+        for entry, values in self._buffer_copies:
             self._write(entry, values)
         try:
             yield
@@ -135,25 +139,33 @@ class SharedModel:
     def _broadcast_differing(self, repeat: Repeat, *, with_statistics: bool) -> None:
         def work(comm: Communicator) -> Any:
             self._entries = self._with_late_buffers()
-            keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first]
+            keys = [key for key, entry in self._entries.items() if entry.is_shared or self._is_first_step]
             own, differing = self._compare(comm, keys, with_statistics=with_statistics)
-            self._send(comm, [key for key in differing if self._entries[key].is_shared])
-            return own, differing, self._find_running(comm, own, differing) if self._shares_statistics else set()
+            self._broadcast_buffers(comm, [key for key in differing if self._entries[key].is_shared])
+            return (
+                own,
+                differing,
+                self._find_running_statistics(comm, own, differing) if self._shares_statistics else set(),
+            )
 
-        own, differing, self._running = repeat(work)
-        self.statistics = RunningStatistics(self._entries[key] for key in sorted(self._running))
+        own, differing, self._running_statistic_keys = repeat(work)
+        self.statistics = RunningStatistics(self._entries[key] for key in sorted(self._running_statistic_keys))
         self._differing_frozen |= {
-            key: own[key] for key in differing if self._checks and not self._entries[key].is_shared
+            key: own[key] for key in differing if self._checks_divergence and not self._entries[key].is_shared
         }
         changing = (key for key in differing if self._entries[key].is_shared and not self._entries[key].is_running)
-        self._changing = sorted({*self._changing, *changing} & self._entries.keys())
-        self._is_due = self._is_first = False
+        self._changing_buffer_keys = sorted({*self._changing_buffer_keys, *changing} & self._entries.keys())
+        self._is_comparison_due = self._is_first_step = False
 
-    def _find_running(self, comm: Communicator, own: dict[str, _Contents], differing: Container[str]) -> set[str]:
+    def _find_running_statistics(
+        self, comm: Communicator, own: dict[str, _Contents], differing: Container[str]
+    ) -> set[str]:
         """Returns the keys of the running statistics that any rank trains, or has trained. Collective."""
         keys = [key for key in own if own[key].kind and RunningStatistics.takes(self._entries[key])]
         trained = [
-            key for key in keys if key in self._running or key in differing or self._entries[key].is_only_written
+            key
+            for key in keys
+            if key in self._running_statistic_keys or key in differing or self._entries[key].is_only_written
         ]
         return set().union(*comm.allgather_object(trained)) if keys else set()
 
@@ -191,9 +203,10 @@ class SharedModel:
     def _compare(
         self, comm: Communicator, keys: Iterable[str], *, with_statistics: bool = True
     ) -> tuple[dict[str, _Contents], dict[str, list[_Contents]]]:
-        """Compares entries between ranks. Returns this rank's digests, and all ranks' digests where they differ.
+        """Compares the buffers and frozen tensors with these keys between ranks.
 
-        Entries that some rank lacks, or has with another dtype or shape, are dropped.
+        Returns this rank's digests, and all ranks' digests of the tensors that differ. A tensor that some rank lacks,
+        or has with another dtype or shape, is no longer tracked.
         """
         own = {key: self._contents(self._entries[key], with_statistics=with_statistics) for key in sorted(keys)}
         if all_equal(comm.allreduce(extremes_of(own), "max")):
@@ -213,7 +226,10 @@ class SharedModel:
         return _Contents(kind, digest_of(memory) if memory.numel() > 1 else repr(memory.tolist()))
 
     def _memory(self, entry: Entry) -> torch.Tensor | None:
-        """Returns the entry's local memory, or None unless it has elements and all ranks hold the same part of it."""
+        """Returns the local memory of a buffer or frozen tensor, or None if it cannot be compared between ranks.
+
+        That is the case if it is unset, lazy, not a plain tensor with storage, or sharded on an unrelated mesh.
+        """
         tensor = entry.tensor
         if tensor is None or torch.nn.parameter.is_lazy(tensor):
             return None
@@ -222,8 +238,11 @@ class SharedModel:
         memory = local(tensor)
         return memory if is_plain(memory) and not lacks_storage(memory) else None
 
-    def _send(self, comm: Communicator, keys: list[str], root: int = 0) -> None:
-        """Broadcasts buffers in one message, which has their shapes, since a cache may grow on one rank alone."""
+    def _broadcast_buffers(self, comm: Communicator, keys: list[str], root: int = 0) -> None:
+        """Broadcasts the buffers with these keys as one pickled message, since a cache may grow on one rank alone.
+
+        A rank whose buffer has another shape or dtype keeps its own values.
+        """
         if not keys:
             return
         memories = (self._memory(self._entries[key]) for key in keys if comm.rank == root)

@@ -12,7 +12,7 @@ Closure = Callable[[], Any]
 
 
 class Strategy(ABC):
-    """A training method: gradient averaging, delayed or not, or error reset. All ranks switch to another at once."""
+    """A training method: gradient averaging, delayed averaging, or error reset. All ranks always use the same one."""
 
     has_own_state = False
     """Whether the wrapped optimizer's state differs between ranks."""
@@ -28,10 +28,7 @@ class Strategy(ABC):
         """Clears the gradients. Collective after a backward pass whose step was skipped."""
 
     def skip_step(self) -> None:
-        """Finishes the collectives of gradients that will go unused.
-
-        Collective after a backward pass without a step.
-        """
+        """Finishes any all-reduces that a backward pass has started, if the script skips its step. Then collective."""
         return
 
     @abstractmethod
@@ -40,7 +37,7 @@ class Strategy(ABC):
 
     @abstractmethod
     def synchronize(self) -> None:
-        """Makes the gradients those that the step will use. Collective."""
+        """Sets each .grad to the gradient that the step will use, which may mean averaging it now. Collective."""
 
     @abstractmethod
     def is_synchronized(self) -> bool:
@@ -60,23 +57,23 @@ class Strategy(ABC):
 
     @abstractmethod
     def end_step(self) -> None:
-        """Ends a step.
+        """Runs the checks and communication that follow a step. Collective.
 
-        It is called on the next step's strategy, which codec="auto" may just have chosen. Collective.
+        If codec="auto" has just switched strategies, it is called on the new one.
         """
 
     # State between steps. A strategy that has none of its own leaves all but residuals() as they are.
 
     @abstractmethod
     def residuals(self) -> list[torch.Tensor]:
-        """Returns what this rank has not sent yet. The tensors are not copies."""
+        """Returns this rank's residuals: the gradients or parameter changes that it has not sent yet (not copies)."""
 
     def flush(self) -> None:
         """Applies a delayed update, if any, so that no background collective is running. Not collective."""
         return
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
-        """Returns the entries under the key "pycoll". is_common: only what is the same on all ranks."""
+        """Returns the strategy's part of a checkpoint's "pycoll" entry. is_common: only what is equal on all ranks."""
         return {}
 
     def load(self, saved: list[dict[str, Any]]) -> None:
@@ -92,5 +89,5 @@ class Strategy(ABC):
         return
 
     def close(self) -> None:
-        """Leaves the model as it is between steps."""
+        """Ends any work in flight, removes the strategy's hooks, and leaves the model as it is between steps."""
         return

@@ -24,9 +24,8 @@ from .strategy import Strategy
 class StrategySwitch:
     """Switches between gradient averaging and error reset, as codec="auto" chooses.
 
-    It keeps the averaging's buckets under error reset, so that a change allocates no symmetric memory.
-
-    The methods that change the choice return the strategy to use from then on.
+    The gradient buckets stay allocated under error reset, so that switching back allocates no symmetric memory.
+    The methods that may switch return the strategy to use from then on.
     """
 
     def __init__(
@@ -50,16 +49,19 @@ class StrategySwitch:
 
     @not_traced
     def before_step(self) -> None:
-        """Under error reset, tells the timer of "auto" that all buckets start now.
+        """Under error reset, tells the timer of codec="auto" that all buckets start now.
 
-        The time until the end of the round then counts as waiting for the exchange.
+        The time until the parameter changes have arrived then counts as waiting for communication.
         """
         if self._reset_strategy and (timing := self._buckets.timing):
             for number, bucket in enumerate(self._buckets):
                 timing.note(bucket, number)
 
     def adapt(self, optimizer: torch.optim.Optimizer) -> Strategy:
-        """Lets "auto" choose again after the wrapped optimizer's step. Collective in the steps where it decides."""
+        """Lets codec="auto" choose again after a step, and returns the strategy to use next.
+
+        Collective in the steps where it decides.
+        """
         auto, group, before = self.auto, self._group, self.auto.choice
 
         def describe(work: Workload) -> Workload:
@@ -81,17 +83,20 @@ class StrategySwitch:
         return self._switch(choice)
 
     def read(self, saved: Sequence[Entries]) -> Choice | None:
-        """Returns the choice in the ranks' entries "pycoll", if they have one. Raises InvalidArgument."""
+        """Returns the choice of codec="auto" in the first saved "pycoll" entry, or None if there is none.
+
+        Raises InvalidArgument if the saved choice is damaged, or is from a later release.
+        """
         return read_choice(saved[0]) if saved else None
 
     def resume(self, choice: Choice) -> Strategy:
-        """Adopts the choice saved in a checkpoint, and returns its strategy. Does not communicate."""
+        """Adopts a saved choice of codec="auto", and returns the strategy for it. Does not communicate."""
         strategy = self._switch(choice)
         self.auto.resume(self._group.comm.rank, choice)
         return strategy
 
     def broadcast(self, root: int) -> Strategy:
-        """Adopts rank `root`'s choice, and returns its strategy. Collective."""
+        """Adopts what codec="auto" has chosen on rank `root`, and returns the strategy for it. Collective."""
         return self.resume(Choice(*self._group.comm.broadcast_object(tuple(self.auto.choice), root)))
 
     def _switch(self, choice: Choice) -> Strategy:

@@ -76,7 +76,10 @@ class OptimizerWrapper(torch.optim.Optimizer):
         return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type, error_if_nonfinite)
 
     def no_sync(self) -> AbstractContextManager[None]:
-        """A context for backward passes that only accumulate. It does nothing here, since none of them communicates."""
+        """Returns a context for backward passes that only accumulate gradients.
+
+        In this base class it does nothing, since no backward pass communicates.
+        """
         return nullcontext()
 
     # What a pycoll.Handover needs.
@@ -99,11 +102,14 @@ class OptimizerWrapper(torch.optim.Optimizer):
         self._comm.barrier()
 
     def _from_snapshot(self, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-        """Returns what this optimizer is to load from a snapshot. See from_snapshot()."""
+        """Returns the argument for load_state_dict() when a Snapshot is restored: by default `state` itself.
+
+        A subclass may add other ranks' state. See from_snapshot() for the arguments.
+        """
         return state
 
     def common_state(self) -> Any:
-        """Returns the state that a newcomer needs in addition to move(). Any rank can supply it."""
+        """Returns the state that a joining rank must load after move(). Any existing rank can supply it."""
         return self.state_dict()
 
     def load_common_state(self, state: Any) -> None:
@@ -131,8 +137,9 @@ follower_of.register(OptimizerWrapper, lambda optimizer: optimizer._follower)
 
 
 def from_snapshot(optimizer: OptimizerWrapper, state: dict[str, Any], readers: Sequence[Callable[..., Any]]) -> Any:
-    """Returns what the optimizer is to load from a snapshot.
+    """Returns the argument for the optimizer's load_state_dict() when a Snapshot is restored.
 
-    state: one rank's. readers: each reads the state of one rank.
+    state: the saved state of one rank.
+    readers: one function for each rank in the snapshot, which reads that rank's saved state.
     """
     return optimizer._from_snapshot(state, readers)

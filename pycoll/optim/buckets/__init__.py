@@ -13,7 +13,7 @@ def is_frozen(parameter: torch.Tensor) -> bool:
 
 
 def drop_non_finite_(memory: torch.Tensor) -> None:
-    """Replaces NaNs and infinities by zeros, so that they affect one step and not every later one."""
+    """Zeroes NaNs and infinities in place, so that state such as momentum does not carry them into later steps."""
     memory.masked_fill_(~torch.isfinite(memory), 0)
 
 
@@ -24,8 +24,8 @@ def plan(
 ) -> list[list[Named]]:
     """Divides parameters into buckets, in reverse order: the last ones are expected to get their gradients first.
 
-    A bucket holds parameters of one kind (their dtype) and at most `bucket_bytes` bytes, or one larger parameter.
-    Buckets are ordered by their last parameter, so by when a backward pass can have filled them.
+    A bucket holds parameters with the same kind_of() (by default the dtype) and at most `bucket_bytes` bytes, or one
+    larger parameter. Buckets are returned in the order in which a backward pass is expected to fill them.
     """
     closed: list[tuple[int, list[Named]]] = []
     filling: dict[Hashable, tuple[int, list[Named]]] = {}

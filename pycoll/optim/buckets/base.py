@@ -1,4 +1,4 @@
-"""The base class of buckets, which receives gradients and detects changes to them before the step."""
+"""The base class of gradient buckets, which collects gradients and detects changes to them before the step."""
 
 import warnings
 from abc import abstractmethod
@@ -40,14 +40,14 @@ class Entry:
         self.place(self.view)
 
     def place(self, view: torch.Tensor) -> None:
-        """Sets the entry's part of the bucket's memory."""
-        self.view, self._alias, self.address = view, view.detach(), view.data_ptr()
+        """Sets the view of the bucket's memory that holds this parameter's gradient."""
+        self.view, self._view_alias, self.address = view, view.detach(), view.data_ptr()
 
     def fill(self) -> bool:
         """Copies the gradient into the bucket. If the parameter has none, writes zeros and returns False."""
         # Module.to() assigns to grad.data, which detaches it from the bucket.
         if self.view.data_ptr() != self.address:
-            self.view = self._alias.detach()
+            self.view = self._view_alias.detach()
         grad = self.parameter.grad
         if grad is None:
             self.view.zero_()
@@ -104,9 +104,9 @@ class BucketBase:
 
     def __init__(self) -> None:
         self.arrivals = GradientStreams()
-        self._kept = ArrayBackups()
-        self._held = 0  # The number of entries whose `original` is from this round.
-        self._late: list[tuple[Entry, torch.Tensor | None]] = []  # Only launch() copies these gradients in.
+        self._array_backups = ArrayBackups()
+        self._original_count = 0  # The number of entries whose `original` is from this round.
+        self._late_gradients: list[tuple[Entry, torch.Tensor | None]] = []  # Only launch() copies these gradients in.
 
     @property
     def has_peers(self) -> bool:
@@ -131,7 +131,10 @@ class BucketBase:
             old.data = entry.view
 
     def note(self) -> None:
-        """Records the memory's version counter, which torch increments on a write to any of its views."""
+        """Records the version counter of the bucket's memory, so that check_untouched() can detect later writes.
+
+        Torch increments the counter on a write to any view of that memory.
+        """
         self._version = self._memory._version
 
     def check_untouched(self) -> None:
@@ -146,7 +149,7 @@ class BucketBase:
     def _is_replaced(self, entry: Entry) -> bool:
         """Whether the script has replaced the entry's gradient, so that the optimizer would not step with the mean.
 
-        None and all zeros do not count, since they only cancel a step.
+        Replacing it by None or by all zeros does not count, since that only cancels a step.
         """
         grad = entry.parameter.grad
         return grad is not None and (grad.is_sparse or grad.data_ptr() != self._address_of(entry)) and bool(grad.any())
@@ -184,36 +187,41 @@ class BucketBase:
     # For rounds that are repeated.
 
     def hold(self, entry: Entry) -> None:
-        """Keeps a reference to the tensor that a gradient arrived in, so that keep() need not copy the gradient.
+        """Keeps a reference to the tensor that a gradient arrived in, so that keep() can back it up without a copy.
 
-        Call it before receive(). Each tensor is kept until the next round's replaces it: freeing all at once would
-        return their pages to the system in every step.
+        Call it before receive(). Each tensor is kept until the next round's gradient replaces it: freeing all at once
+        would return their memory pages to the system in every step.
         """
         grad = entry.parameter.grad
         if grad is not None and grad is not entry.view and not grad.is_sparse:
             entry.original = grad.detach()
-            self._held += 1
+            self._original_count += 1
 
     def keep(self) -> None:
-        """Backs up all that launch() and the rest of the round will change. It must precede launch()."""
-        if self._held < len(self.entries):
-            self._held = 0
-        self._late = [(e, e.parameter.grad) for e in self.entries if not e.ready and e.parameter.grad is not e.view]
-        self._kept.keep([] if self._held else [self._memory])
+        """Backs up everything that averaging will overwrite, so that it can be repeated if a rank is lost.
+
+        Call it before launch().
+        """
+        if self._original_count < len(self.entries):
+            self._original_count = 0
+        self._late_gradients = [
+            (e, e.parameter.grad) for e in self.entries if not e.ready and e.parameter.grad is not e.view
+        ]
+        self._array_backups.keep([] if self._original_count else [self._memory])
 
     def restore(self) -> None:
         """Restores the state that keep() has backed up."""
-        self._kept.restore()
+        self._array_backups.restore()
         for entry in self.entries:
-            if self._held and entry.original is not None:
+            if self._original_count and entry.original is not None:
                 entry.view.copy_(entry.original)
-        for entry, grad in self._late:
+        for entry, grad in self._late_gradients:
             entry.parameter.grad = grad
 
     def drop_backup(self) -> None:
-        """Drops the backup, once the round will not be repeated."""
-        self._held, self._late = 0, []
-        self._kept.release()
+        """Drops the backup that keep() has made, once this round of averaging will not be repeated."""
+        self._original_count, self._late_gradients = 0, []
+        self._array_backups.release()
 
     def move(self, comm: Communicator) -> None:
         """Switches to the communicator `comm`. Collective over `comm`."""

@@ -16,10 +16,12 @@ from .queue import BucketQueue
 
 
 class BucketBuilder:
-    """Keeps the same buckets in the queues of all ranks. codec: given if some gradients may be compressed.
+    """Builds and rebuilds the gradient buckets in `queue`, and keeps their layout the same on all ranks.
 
-    Making buckets is collective, whereas loading a checkpoint is not, and a hook must not wait. So the round after a
-    checkpoint that asks for other buckets launches nothing until agree().
+    Building buckets is collective, whereas loading a checkpoint is not, and a gradient hook must not block. So if a
+    loaded checkpoint needs another layout, the next round of averaging launches no bucket until agree() has run.
+
+    codec: builds the buckets if some gradients may be compressed; otherwise None.
     """
 
     def __init__(
@@ -48,7 +50,7 @@ class BucketBuilder:
     # A round.
 
     def begin_round(self) -> None:
-        """Applies a loaded checkpoint and the choice of "auto" to the buckets, unless a round has started."""
+        """Adopts a loaded checkpoint's bucket layout and the choice of codec="auto", unless averaging has started."""
         if self._queue.is_started:
             return
         self._apply_loaded()
@@ -59,19 +61,19 @@ class BucketBuilder:
             self.active.place_residuals()
 
     def before_launching(self) -> None:
-        """Rebuilds stale buckets, at a point where the round may block. Collective."""
+        """Rebuilds the buckets if a loaded checkpoint needs another layout. Collective: not for use in a hook."""
         if self.is_stale:
             self._run_with_recovery(self.agree)
         if self.codec and not self.active:
             self.codec.count_dense_round()
 
     def end_round(self) -> None:
-        """Rebuilds the buckets in the order of this round's gradients, if that starts them earlier. Collective."""
+        """Rebuilds the buckets in the order in which gradients arrived, if they then launch earlier. Collective."""
         if self.order.end_round(self.active.plan if self.active else self._plan_dense):
             self._run_with_recovery(self._build)
 
     def after_choice(self) -> None:
-        """Opens a second communicator if the codec that "auto" has just chosen benefits from one. Collective."""
+        """Opens a second communicator if the codec that codec="auto" has just chosen benefits from one. Collective."""
         if self.codec:
             self.codec.open_overlap(self._group.comm)
 
@@ -98,7 +100,7 @@ class BucketBuilder:
             self._build()
 
     def close(self) -> None:
-        """Frees the buckets that are not in the queue."""
+        """Frees the codec's buckets, if codec="auto" has never put them into the queue."""
         self._inactive_buckets = []
 
     # Helpers.
@@ -126,8 +128,10 @@ class BucketBuilder:
         self._built_layout, self.is_stale = self._wanted_layout(), False
 
     def _run_with_recovery(self, work: Callable[[], None]) -> None:
-        """Runs `work`, and restores the old buckets if a rank is lost, because the survivors must all move the same
-        buckets before they build again."""
+        """Runs collective `work` that rebuilds the buckets. If a rank is lost, restores the old buckets and repeats it.
+
+        The survivors must all move the same buckets to their new communicator before they build again.
+        """
         buckets = list(self._queue)
 
         def undo(_: object) -> None:

@@ -19,13 +19,13 @@ ALIGNMENT = 64  # In bytes. Each gradient starts on its own cache line.
 class DenseBucket(BucketBase):
     """One symmetric buffer for the gradients of parameters of one dtype, on their device.
 
-    The gradients are followed by one flag per parameter: 1 where this rank has a gradient, 0 where not. It is averaged
-    with them, so that ranks learn without another message which parameters got a gradient nowhere. Those keep
-    ``grad=None``, and the optimizer skips them as it would in a single process.
+    The gradients are followed by one flag per parameter: 1 where this rank has a gradient, 0 where not. The flags are
+    averaged too, so that ranks learn without another message which parameters got a gradient on no rank. These
+    parameters keep ``grad=None``, and the optimizer skips them as it would in a single process.
 
-    momentum: above 0, gradients become velocities: momentum * velocity + mean, as torch.optim.SGD has them.
-    velocities: one for each parameter, with momentum.
-    watched: parameters of other buckets. Each has such an element too, which is 0 where is_absent() is true.
+    momentum: above 0, each gradient is replaced by momentum * velocity + mean gradient, as in torch.optim.SGD.
+    velocities: the momentum buffer of each parameter, if `momentum` is above 0.
+    watched: parameters of other buckets that get a flag here too. It is 0 where is_absent(parameter) is true.
     """
 
     def __init__(
@@ -46,8 +46,8 @@ class DenseBucket(BucketBase):
             count += math.ceil(parameter.numel() / step) * step
         self._memory: torch.Tensor = comm.empty(count + len(named) + len(watched), dtype, device=device)
         self._memory.zero_()  # The gaps between gradients are averaged too.
-        self._shared = comm.node_size > 1  # Other ranks have mapped the memory.
-        self._present = self._memory[count:]
+        self._is_mapped_by_peers = comm.node_size > 1  # Other ranks have mapped the memory.
+        self._has_gradient_flags = self._memory[count:]
         self._comm = comm
         self.entries = [
             Entry(name, parameter, view_of(self._memory, begin, parameter))
@@ -55,7 +55,7 @@ class DenseBucket(BucketBase):
         ]
         self._momentum, self._velocities = momentum, velocities
         self.waiting = len(named)
-        self._begins = begins
+        self._offsets = begins
         self.watched, self._is_absent = watched, is_absent
 
     def move(self, comm: Communicator) -> None:
@@ -64,13 +64,13 @@ class DenseBucket(BucketBase):
         old = self._memory
         if len(set(node_of(comm))) < comm.size or old.is_cuda:  # Some ranks share memory.
             self._memory = comm.empty(old.numel(), old.dtype, device=old.device).copy_(old)
-        elif self._shared:
+        elif self._is_mapped_by_peers:
             self._memory = old.clone()
         else:
             return  # No other rank has mapped the memory, and none will.
-        self._shared = comm.node_size > 1
-        self._present = self._memory[old.numel() - len(self._present) :]
-        for entry, begin in zip(self.entries, self._begins, strict=True):
+        self._is_mapped_by_peers = comm.node_size > 1
+        self._has_gradient_flags = self._memory[old.numel() - len(self._has_gradient_flags) :]
+        for entry, begin in zip(self.entries, self._offsets, strict=True):
             view = entry.view
             entry.place(view_of(self._memory, begin, entry.parameter))
             if entry.parameter.grad is view:
@@ -79,14 +79,14 @@ class DenseBucket(BucketBase):
 
     def launch(self, reducer: Reducer) -> None:
         """Starts averaging. A parameter whose hook has not fired contributes its current gradient, or zeros."""
-        self._present.fill_(1)
+        self._has_gradient_flags.fill_(1)
         if self.waiting:
             for i, entry in enumerate(self.entries):
                 if not entry.ready and not entry.fill():
-                    self._present[i] = 0
+                    self._has_gradient_flags[i] = 0
         for i, parameter in enumerate(self.watched, len(self.entries)):
             if self._is_absent(parameter):
-                self._present[i] = 0
+                self._has_gradient_flags[i] = 0
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
@@ -94,7 +94,7 @@ class DenseBucket(BucketBase):
         lacked = self.waiting
         super().finish()
         if lacked:
-            for entry, present in zip(self.entries, self._present.tolist(), strict=False):
+            for entry, present in zip(self.entries, self._has_gradient_flags.tolist(), strict=False):
                 if entry.parameter.grad is None and present:
                     entry.parameter.grad = entry.view
         for entry, velocity in zip(self.entries, self._velocities, strict=False):
@@ -104,23 +104,23 @@ class DenseBucket(BucketBase):
                 drop_non_finite_(velocity)
 
     def absent_on_all_ranks(self) -> list[torch.Tensor]:
-        """Returns the watched parameters that were absent on all ranks in the round that has finished."""
-        flags = self._present[len(self.entries) :].tolist()
+        """Returns the `watched` parameters for which is_absent() was true on all ranks in the last all-reduce."""
+        flags = self._has_gradient_flags[len(self.entries) :].tolist()
         return [parameter for parameter, present in zip(self.watched, flags, strict=True) if not present]
 
 
 class InPlaceBucket(DenseBucket):
     """A bucket of one large CPU parameter, whose gradient is averaged in the memory that autograd gave it.
 
-    A buffer would lie idle while the backward pass builds that gradient, which for a language model's embedding is when
-    memory peaks. Rounds cannot be repeated.
+    A separate buffer would lie idle while the backward pass builds that gradient, which for a language model's
+    embedding is when memory peaks. Its all-reduce cannot be repeated after a rank is lost.
     """
 
     LEAST_BYTES = 64 << 20
 
     def __init__(self, comm: Communicator, name: str, parameter: torch.Tensor) -> None:
         BucketBase.__init__(self)
-        self._comm, self._memory, self._present = comm, parameter.new_empty(0), torch.ones(1)
+        self._comm, self._memory, self._has_gradient_flags = comm, parameter.new_empty(0), torch.ones(1)
         self.entries = [Entry(name, parameter, self._memory)]
         self.waiting, self.watched = 1, ()
 
@@ -141,17 +141,17 @@ class InPlaceBucket(DenseBucket):
             old.data = entry.parameter.grad = old.clone()
 
     def launch(self, reducer: Reducer) -> None:
-        """Starts averaging the gradient as it is now: zeros where there is none."""
-        self._present.fill_(self._use_gradient_memory())
-        self._used_work = self._comm.allreduce(self._present, op="max", wait=False)
+        """Starts averaging the parameter's current gradient, or zeros if it has none."""
+        self._has_gradient_flags.fill_(self._use_gradient_memory())
+        self._flag_work = self._comm.allreduce(self._has_gradient_flags, op="max", wait=False)
         self._work = reducer.start(Bucket(self._memory))
 
     def finish(self) -> None:
         """Waits for the average, and sets it as the parameter's gradient if only other ranks had one."""
-        self._used_work.wait()
+        self._flag_work.wait()
         BucketBase.finish(self)
         entry = self.entries[0]
-        if entry.parameter.grad is None and self._present.item():
+        if entry.parameter.grad is None and self._has_gradient_flags.item():
             entry.parameter.grad = self._memory
         self._memory = entry.view  # From here on zero_grad() frees the gradient.
 
@@ -159,7 +159,7 @@ class InPlaceBucket(DenseBucket):
         return self._memory.data_ptr()
 
     def _use_gradient_memory(self) -> bool:
-        """Makes the gradient this round's memory. If the parameter has none, uses zeros and returns False."""
+        """Uses the parameter's gradient as the all-reduce buffer. If it has none, uses zeros and returns False."""
         entry = self.entries[0]
         grad = entry.parameter.grad
         if grad is None:
@@ -179,9 +179,9 @@ def dense_bucket(
     *,
     continues: bool,
 ) -> DenseBucket:
-    """Returns the kind of dense bucket that suits these parameters.
+    """Returns an InPlaceBucket if these parameters and options allow one, and otherwise a DenseBucket.
 
-    continues: a round may be repeated after a rank is lost.
+    continues: a round of averaging may be repeated after a rank is lost.
     """
     if InPlaceBucket.suits(named) and not continues and not momentum:
         return InPlaceBucket(comm, *named[0])

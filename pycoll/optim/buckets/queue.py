@@ -14,14 +14,15 @@ from .timing import BucketTiming
 class BucketQueue[AnyBucket: BucketBase]:
     """Launches buckets in a fixed order, and tracks the progress of the present round of averaging.
 
-    reducer: runs their collectives. keeps: buckets remember what they change, so that a round can be repeated.
+    reducer: runs the buckets' collectives.
+    keeps: each bucket is backed up before its launch, so that the round can be repeated if a rank is lost.
     """
 
     def __init__(self, reducer: Reducer, *, keeps: bool) -> None:
-        self.reducer, self._keeps = reducer, keeps
+        self.reducer, self._keeps_backups = reducer, keeps
         self.timing = BucketTiming(reducer) if reducer.auto else None
         self._buckets: list[AnyBucket] = []
-        self._places: dict[int, tuple[AnyBucket, Entry]] = {}  # by the parameter's id
+        self._bucket_and_entry_of: dict[int, tuple[AnyBucket, Entry]] = {}  # by the parameter's id
         self._launch_order: list[AnyBucket] = []
         self.launched = 0  # The number of launched buckets, which are the first in that order.
         self.arrived: list[torch.Tensor] = []  # The parameters that have this round's gradient, in order of arrival.
@@ -40,34 +41,36 @@ class BucketQueue[AnyBucket: BucketBase]:
         for bucket in buckets:
             self._buckets.append(bucket)
             self._launch_order.append(bucket)
-            self._places.update({id(entry.parameter): (bucket, entry) for entry in bucket.entries})
+            self._bucket_and_entry_of.update({id(entry.parameter): (bucket, entry) for entry in bucket.entries})
 
     def replace(self, buckets: Iterable[AnyBucket]) -> None:
         """Replaces the buckets, without changing the round's progress."""
-        self._buckets, self._launch_order, self._places = [], [], {}
+        self._buckets, self._launch_order, self._bucket_and_entry_of = [], [], {}
         self.extend(buckets)
 
     def replace_with_gradients(self, buckets: Iterable[AnyBucket]) -> None:
         """Replaces the buckets, and moves the gradients that are in the old ones to the new ones."""
-        moving = [key for key, (_, entry) in self._places.items() if entry.parameter.grad is entry.view]
+        moving = [key for key, (_, entry) in self._bucket_and_entry_of.items() if entry.parameter.grad is entry.view]
         self.replace(buckets)
-        for bucket, entry in (self._places[key] for key in moving if key in self._places):
+        for bucket, entry in (self._bucket_and_entry_of[key] for key in moving if key in self._bucket_and_entry_of):
             bucket.take_over(entry)
 
     def launch_in_order(self, key: Callable[[AnyBucket], int]) -> None:
-        """Sorts the launches of later rounds. The key is the same on all ranks."""
+        """Makes later rounds launch the buckets in the order of `key`, which must be the same on all ranks."""
         self._launch_order = sorted(self._buckets, key=key)
 
     def parameters(self) -> list[torch.Tensor]:
         """Returns the parameters of all buckets."""
-        return [entry.parameter for _, entry in self._places.values()]
+        return [entry.parameter for _, entry in self._bucket_and_entry_of.values()]
 
     def receive(self, parameter: torch.Tensor, *, is_final: bool = True) -> bool:
-        """Puts a new gradient into its bucket, and returns whether that is full. In no_sync() it only accumulates.
+        """Puts a parameter's new gradient into its bucket, and returns whether the bucket is now full.
 
-        is_final: the gradient will not change in the bucket before the launch, as it does if it is clipped there.
+        Inside no_sync() it leaves the gradient to accumulate, and returns False.
+
+        is_final: False if the gradient may still change before the bucket's launch, for example by clipping.
         """
-        bucket, entry = self._places[id(parameter)]
+        bucket, entry = self._bucket_and_entry_of[id(parameter)]
         if entry.ready:
             raise Error(
                 f"backward() reached parameter '{entry.name}' twice before step(): run all passes but the last inside "
@@ -83,7 +86,7 @@ class BucketQueue[AnyBucket: BucketBase]:
             return False
         self.is_started = True
         self.arrived.append(parameter)
-        if self._keeps and is_final:
+        if self._keeps_backups and is_final:
             bucket.hold(entry)
         bucket.receive(entry)
         if parameter.is_cuda:
@@ -100,7 +103,7 @@ class BucketQueue[AnyBucket: BucketBase]:
         bucket = self._launch_order[self.launched]
         self.reducer.begin_pass()
         bucket.arrivals.join()
-        if self._keeps:
+        if self._keeps_backups:
             bucket.keep()
         bucket.launch(self.reducer)
         bucket.note()

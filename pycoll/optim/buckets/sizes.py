@@ -17,9 +17,10 @@ KEY, VERSION = "bucket_size", 1  # These belong to the entry in a state dict.
 
 
 class BucketSizes:
-    """Chooses the sizes of compressed and of dense buckets.
+    """Chooses the sizes of compressed and of dense buckets. Construction is collective.
 
-    Construction is collective. given: the argument bucket_bytes. continues: ranks may be lost or join.
+    given: the optimizer's argument bucket_bytes.
+    continues: ranks may be lost or join during training.
     """
 
     def __init__(self, comm: Communicator, given: int, codec: Codec, *, is_cpu: bool, continues: bool) -> None:
@@ -52,17 +53,17 @@ class BucketSizes:
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the checkpoint's entry KEY, if one is needed."""
+        """Returns {"bucket_size": ...} with the minimum size of compressed buckets, or {} if there is no minimum."""
         return {} if self.least is None else {KEY: {"version": VERSION, "least": self.least}}
 
     @staticmethod
     def check(rank: int, state: Mapping[str, Any]) -> None:
-        """Raises InvalidArgument if the entry is damaged, or if a later release has written it."""
+        """Raises InvalidArgument if the "bucket_size" entry in `state` is damaged, or is from a later release."""
         if KEY in state:
             entries_of({"pycoll": state}, rank).part("pycoll").part(KEY).versioned(VERSION).whole("least", 1)
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Loads the size from a checkpoint. A state without the entry leaves the size as it is."""
+        """Loads the minimum bucket size from a checkpoint's "bucket_size" entry, if it has one."""
         if KEY in state:
             self.use(int(state[KEY]["least"]))
 

@@ -14,10 +14,10 @@ class BucketTiming:
     def __init__(self, reducer: Reducer) -> None:
         self._reducer = reducer
         self._contents: weakref.WeakKeyDictionary[BucketBase, Contents] = weakref.WeakKeyDictionary()
-        self._has_split = False
+        self._has_reported_split = False
 
     def after_launch(self, bucket: BucketBase, number: int) -> None:
-        """Times the bucket's collective. number: its place in the round."""
+        """Times a launched bucket's collective for codec="auto". number: the bucket's index in the launch order."""
         note_end = self.note(bucket, number)
         if not bucket.entries[0].parameter.is_cuda:  # The host does not see when a GPU's collective ends.
             bucket.when_done(note_end)
@@ -27,7 +27,7 @@ class BucketTiming:
         assert self._reducer.compression
         if bucket not in self._contents:
             self._contents[bucket] = contents_of(self._reducer.compression, [each.parameter for each in bucket.entries])
-        contents, has_split = self._contents[bucket], self._has_split and number > 0
-        self._has_split = has_split or contents.splits
+        contents, has_split = self._contents[bucket], self._has_reported_split and number > 0
+        self._has_reported_split = has_split or contents.splits
         # Under a codec, all small parameters share one further bucket.
         return self._reducer.note_bucket(contents._replace(splits=False) if has_split else contents, number)

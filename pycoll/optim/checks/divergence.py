@@ -14,13 +14,14 @@ from ...training.state.checksums import INTERVAL, Checksums
 
 
 class OptionWatch:
-    """Compares the options of parameter groups over ranks, in 32 bytes that are sent beside the regular traffic.
+    """Checks that all ranks have the same optimizer options, such as lr, by a background all-reduce of 32 bytes.
 
     A scheduler driven by each rank's own loss changes options on one rank alone, which no other collective would
     detect.
 
-    caller: the optimizer's class, for messages. checksums: the weights' checksums, which are hashed with the options.
-    If the hashes differ but the options do not, `checksums.may_differ` is set.
+    caller: the optimizer's class name, for error messages.
+    checksums: the weights' checksums, which are hashed with the options. If the ranks' hashes differ but their options
+        do not, `checksums.may_differ` is set.
     """
 
     def __init__(
@@ -28,12 +29,12 @@ class OptionWatch:
     ) -> None:
         self._caller, self._comm, self._optimizer, self._checksums = caller, comm, optimizer, checksums
         self.rounds = 0
-        self._facts: dict[str, str] = {}
-        self._extremes = self._flags = np.empty(0, np.int64)
+        self._formatted_options: dict[str, str] = {}
+        self._hash_extremes = self._flags = np.empty(0, np.int64)
         self._work: Any = None
 
     def count_round(self, own: Collection[str]) -> None:
-        """Counts a round of an optimizer that communicates in every step, and calls post() every INTERVAL rounds."""
+        """Counts one averaging of gradients, and calls post(own) after every INTERVAL of them."""
         self.rounds += 1
         if self.rounds % INTERVAL == 0:
             self.post(own)
@@ -47,21 +48,21 @@ class OptionWatch:
         self._flags = np.array(self._own_flags(), np.int64)
         if self._comm.size == 1:
             return
-        self._facts = {
+        self._formatted_options = {
             f"{name} of parameter group {g}": _format_option(group[name])
             for g, group in enumerate(self._optimizer.param_groups)
             for name in self._optimizer.defaults
             if name in group and name not in own
         }
-        extremes = extremes_of((self._facts, self._checksums.latest() if self._checksums else {}))
+        extremes = extremes_of((self._formatted_options, self._checksums.latest() if self._checksums else {}))
         message = np.append(extremes, self._flags)
-        self._extremes, self._flags = message[: len(extremes)], message[len(extremes) :]
+        self._hash_extremes, self._flags = message[: len(extremes)], message[len(extremes) :]
         self._work = self._comm.allreduce(message, "max", wait=False)
 
     def _own_flags(self) -> Sequence[bool]:
-        """Returns the flags that a subclass appends to the message.
+        """Returns extra flags for post() to all-reduce with the options' hash. A subclass overrides it.
 
-        Afterwards, `_flags` has those that any rank has set.
+        After the all-reduce, each element of `_flags` is 1 if any rank has set that flag.
         """
         return ()
 
@@ -78,11 +79,11 @@ class OptionWatch:
             return
         work, self._work = self._work, None
         work.wait()
-        if all_equal(self._extremes):
+        if all_equal(self._hash_extremes):
             return
         try:
             with agreement(self._comm, self._caller) as facts:
-                facts.update(self._facts)
+                facts.update(self._formatted_options)
         except MismatchError as error:
             raise MismatchError(f"{error}; if that is intended, list the option in own_options") from None
         if self._checksums:

@@ -33,13 +33,13 @@ class FirstPass:
         self._wrapper = weakref.ref(wrapper)
         self._parameters = [weakref.ref(parameter) for parameter in trained]
         self._handles: list[RemovableHandle] = []
-        self._await_gradient(wrapper)
+        self._hook_next_gradient(wrapper)
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):
             self._handles.append(optimizer.register_step_pre_hook(self._on_step))
-        self._stepped = self._warned = False
+        self._has_stepped = self._has_warned = False
         _watchers[wrapper] = self
 
-    def _await_gradient(self, wrapper: torch.optim.Optimizer) -> None:
+    def _hook_next_gradient(self, wrapper: torch.optim.Optimizer) -> None:
         trained = [parameter for parameter in self._live_parameters() if parameter.requires_grad]
         self._handles = [parameter.register_post_accumulate_grad_hook(self._on_gradient) for parameter in trained]
         self._unhook = weakref.finalize(wrapper, remove_hooks, self._handles)
@@ -48,10 +48,10 @@ class FirstPass:
         wrapper = self._wrapper()
         if (
             wrapper is not None
-            and not (self._unhook.alive or self._warned)
+            and not (self._unhook.alive or self._has_warned)
             and averages_any(model, self._live_parameters())
         ):
-            self._await_gradient(wrapper)
+            self._hook_next_gradient(wrapper)
 
     def _live_parameters(self) -> list[torch.Tensor]:
         return [parameter for ref in self._parameters if (parameter := ref()) is not None]
@@ -60,12 +60,12 @@ class FirstPass:
         wrapper = self._wrapper()
         self._unhook()
         if wrapper is not None and _is_distributed():
-            self._warned = _check_ddp(wrapper, self._live_parameters())
+            self._has_warned = _check_ddp(wrapper, self._live_parameters())
 
     def _on_step(self, *_: Any) -> None:
-        if self._stepped:  # The hook cannot be removed here, since torch is iterating over the hooks.
+        if self._has_stepped:  # The hook cannot be removed here, since torch is iterating over the hooks.
             return
-        self._stepped, wrapper = True, self._wrapper()
+        self._has_stepped, wrapper = True, self._wrapper()
         if wrapper is not None and _is_distributed():
             _check_fully_shard(wrapper, self._live_parameters())
 
@@ -133,9 +133,9 @@ def _check_ddp(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -
 
 
 def _check_fully_shard(wrapper: torch.optim.Optimizer, parameters: list[torch.Tensor]) -> None:
-    """Raises InvalidArgument if fully_shard seems to have replaced the parameters.
+    """Raises InvalidArgument if fully_shard seems to have replaced the parameters after the optimizer was built.
 
-    It compares shapes, which are all that fully_shard remembers of the former ones.
+    It compares shapes, which are all that fully_shard remembers of the original parameters.
     """
     if not parameters or any(parameter.grad is not None for parameter in parameters):
         return

@@ -1,4 +1,7 @@
-"""Samples of weights, which reveal a load at no cost in memory. Torch's version counter misses writes to ``.data``."""
+"""Small samples of weights, which reveal that a script has overwritten the weights, without a full copy of them.
+
+Torch's version counter is not enough, since it misses writes to ``.data``.
+"""
 
 import functools
 import math
@@ -15,9 +18,9 @@ def sample_of(tensor: torch.Tensor) -> torch.Tensor:
 
 @functools.cache
 def sample_indices(count: int, device: torch.device) -> torch.Tensor:
-    """Returns the indices of a sample among `count` elements. The caller must not change them.
+    """Returns the flat indices at which a tensor of `count` elements is sampled. The caller must not change them.
 
-    They cover rows and columns evenly: their stride is the golden section, and coprime to any row length.
+    They cover rows and columns evenly: their stride is about 0.618 * count, and coprime to any row length.
     """
     stride = int(count * (math.sqrt(5) - 1) / 2)
     while math.gcd(stride, count) != 1:

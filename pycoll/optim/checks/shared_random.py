@@ -38,10 +38,13 @@ class SharedRandom:
         return not type(optimizer).step.__module__.startswith("torch.optim.")
 
     def begin_step(self, *, is_compared: bool) -> None:
-        """Records the generators' states before the wrapped optimizer's step, if the step is to be compared."""
-        self.before = self._generators() if is_compared else None
+        """Records the random generators' states before the wrapped optimizer's step.
 
-    def _generators(self) -> bytes:
+        is_compared: the ranks' results are to be compared after this step. If False, nothing is recorded.
+        """
+        self.before = self._generator_states() if is_compared else None
+
+    def _generator_states(self) -> bytes:
         """Returns the states of the generators that the optimizer may draw from."""
         devices = {p.device.index for group in self._optimizer.param_groups for p in group["params"][:1] if p.is_cuda}
         cuda = [each for i, each in enumerate(torch.cuda.default_generators) if i in devices]
@@ -51,7 +54,7 @@ class SharedRandom:
     def end_step(self, comm: Communicator, trained: Sequence[Named]) -> None:
         """Broadcasts rank 0's weights and state if the step drew random numbers and the ranks differ. Collective."""
         # An optimizer may use what it has drawn in later steps too, so after a divergence every step is compared.
-        may_differ = self._has_diverged or self.before != self._generators()
+        may_differ = self._has_diverged or self.before != self._generator_states()
         work = comm.allreduce(on_all := np.array([may_differ], np.int32), "min", wait=False)
         if not may_differ:
             return  # An optimizer draws on all ranks or on none, so this rank knows the answer.
@@ -78,9 +81,9 @@ class SharedRandom:
 
 
 def _digest(leaf: Any) -> object:
-    """Returns a digest of a tensor or a number.
+    """Returns a digest of a tensor's bytes, a number unchanged, or None for anything else.
 
-    Unlike the sum of the replica check, it notices permutations, and roundings that cancel.
+    Unlike the checksum of the periodic replica check, it detects permutations, and rounding errors that cancel.
     """
     if not isinstance(leaf, torch.Tensor) or lacks_storage(leaf):
         return leaf if isinstance(leaf, (int, float)) else None

@@ -1,7 +1,7 @@
-"""Averages one step's gradients on a thread, while the script computes the next step's.
+"""Averages one step's gradients on a background thread, while the script computes the next step's gradients.
 
-The thread also runs what a codec computes between its all-reduces. So the mean arrives whatever the script does on the
-other ranks, and one rank alone can wait for it.
+The thread also runs a codec's computations between all-reduces. So the averaging finishes whatever the script does on
+other ranks, and a single rank can wait for it without a collective call.
 """
 
 import math
@@ -66,20 +66,25 @@ class BackgroundAveraging(GradientAveraging):
         self._stream: Any = None
 
     def adapt(self) -> None:
-        """Lets "auto" choose the codec of the next exchange. Collective in the steps where it decides."""
+        """Lets codec="auto" choose the codec for the next averaging. Collective in the steps where it decides."""
         if self._reducer.auto:
             self._reducer.adapt(self.describe)
             self._builder.after_choice()
 
     def describe(self, work: Workload) -> Workload:
-        """Marks the workload as delayed, and replaces its copies by the parameters, which have the script's hooks."""
+        """Returns the Workload for codec="auto", marked as delayed and with the parameters in place of their copies.
+
+        Only the model's own parameters have the script's hooks.
+        """
         parameter_of = {copy: parameter for parameter, copy in self.copies.copy_of.items()}
         return work._replace(is_delayed=True, matrices=[parameter_of[copy] for copy in work.matrices])
 
     def start(self, *, has_overflowed: bool) -> None:
-        """Copies the gradients as they are now, and starts to average them. Collective.
+        """Copies the current gradients, and starts to average the copies on the background thread. Collective.
 
-        The parameters are left with an estimate of the mean. has_overflowed: sends NaN in their place.
+        Each parameter's .grad becomes an estimate of the mean gradient.
+
+        has_overflowed: send NaN in place of this rank's gradients.
         """
         if self._error:
             raise self._error
@@ -101,10 +106,10 @@ class BackgroundAveraging(GradientAveraging):
         self._future = self._pool.submit(self._run)
 
     def wait(self, *, is_due: bool = False) -> None:
-        """Waits until the copies' gradients are averaged, and re-raises the exchange's error once.
+        """Waits for the averaging that start() has begun, if any. If it has failed, the first call raises its error.
 
-        is_due: the next step needs the means now. "auto" times only these waits, since other waits overlap no
-        computation under any codec.
+        is_due: the next step needs the mean gradients now. codec="auto" times only these waits, since other waits
+            overlap no computation under any codec.
         """
         if self._future is None:
             return
@@ -132,4 +137,4 @@ class BackgroundAveraging(GradientAveraging):
                 self._stream.synchronize()
 
     def _after_launches(self) -> None:
-        """Does nothing: the group's checks read the model and the optimizer, so the script's thread runs them."""
+        """Does nothing. Group.after_launches() reads the model and the optimizer, so the script's thread calls it."""

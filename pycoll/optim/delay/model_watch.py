@@ -1,4 +1,4 @@
-"""Hooks that tell a delayed update when the script trains, evaluates or saves the model."""
+"""Hooks that tell an optimizer with delay=1 when the script trains, evaluates or saves the model."""
 
 import weakref
 from collections.abc import Callable
@@ -13,7 +13,9 @@ from .weights import TrialWeights
 
 
 class ModelWatch(ForwardWatch):
-    """Gives the model the trial weights from a training pass's forward to the end of its backward pass.
+    """Puts the trial weights into the model from the start of a training forward pass to the end of its backward pass.
+
+    The trial weights are this rank's prediction of the weights after the delayed update.
 
     on_read: a bound method, which is called before the model is evaluated, saved, loaded or copied.
     """
@@ -22,17 +24,17 @@ class ModelWatch(ForwardWatch):
         super().__init__(self._begin_pass)
         self._weights, self._on_read = weights, weakref.WeakMethod(on_read)
         self._state_hook, self._output_hook = as_hook(self._notify_read), as_hook(self._watch_output)
-        self._called: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()  # These have the hook for their output.
+        self._modules_with_output_hook: weakref.WeakSet[torch.nn.Module] = weakref.WeakSet()
         self.has_seen_pass = False  # in this step
         #: A pass has begun with the trial weights, and no backward pass has reached it.
         self.lacks_backward = False
         self._is_first_output = False
 
     def end_passes(self) -> None:
-        """Restores the shared weights in the model, and installs the hooks for the next forward pass."""
-        for module in self._called:
+        """Puts the weights that all ranks share back into the model, and hooks the next forward pass."""
+        for module in self._modules_with_output_hook:
             remove_hook(module._forward_hooks, self._output_hook)
-        self._called.clear()
+        self._modules_with_output_hook.clear()
         self.arm()
         self._weights.use_shared()
 
@@ -58,7 +60,7 @@ class ModelWatch(ForwardWatch):
         super()._on_pre_forward(module)
         if self._weights.is_trial and not was_trial:
             self._is_first_output = True
-            self._called.add(module)
+            self._modules_with_output_hook.add(module)
             add_hook(module._forward_hooks, self._output_hook)
 
     def _notify_read(self, *_: Any) -> None:

@@ -1,4 +1,4 @@
-"""The arguments that rule out a delay."""
+"""Finds the DistributedOptimizer arguments that cannot be combined with delay=1."""
 
 import torch
 

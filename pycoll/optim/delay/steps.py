@@ -1,4 +1,7 @@
-"""The two steps that the wrapped optimizer takes for each of the script's: a trial step, and later the real one."""
+"""Helpers for delay=1, under which the wrapped optimizer steps twice for each step() of the script.
+
+A trial step predicts the next weights at once. The real step follows when the averaged gradients arrive.
+"""
 
 import copy
 from collections import defaultdict
@@ -14,7 +17,7 @@ Options = list[dict[str, Any]]  # of each parameter group
 def options_of(optimizer: torch.optim.Optimizer) -> Options:
     """Returns a snapshot of each parameter group's options.
 
-    Schedulers overwrite tensors in place, so those are copies.
+    Options that are tensors are cloned, since schedulers overwrite them in place.
     """
     return [
         {key: value.clone() if isinstance(value, torch.Tensor) else value for key, value in group.items()}
@@ -24,7 +27,10 @@ def options_of(optimizer: torch.optim.Optimizer) -> Options:
 
 @contextmanager
 def former_options(optimizer: torch.optim.Optimizer, options: Options) -> Iterator[None]:
-    """Temporarily undoes the script's changes of options since options_of(). The optimizer's own changes persist."""
+    """Temporarily sets the parameter groups' options back to `options`, a snapshot from options_of().
+
+    If the optimizer changes an option inside the context, that persists, unless the option had to be set back.
+    """
     present = []
     for group, saved in zip(optimizer.param_groups, options, strict=False):
         changed = {key: value for key, value in saved.items() if key in group and not _is_same(group[key], value)}
@@ -43,12 +49,12 @@ def _is_same(current: Any, saved: Any) -> bool:
 
 
 class TrialStep:
-    """Steps the optimizer with a copy of its state, which is then discarded."""
+    """A callable that steps the optimizer with a throwaway copy of its state, so that only the parameters change."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
         # These are the last copies in host memory, where new ones would cost page faults in every step.
-        self._spare: dict[tuple[int, Any], torch.Tensor] = {}
+        self._host_state_buffers: dict[tuple[int, Any], torch.Tensor] = {}
 
     def __call__(self) -> None:
         optimizer = self._optimizer
@@ -65,7 +71,7 @@ class TrialStep:
             return copy.deepcopy(value)
         if not value.is_cpu:
             return value.clone()
-        spare = self._spare.get(place := (id(parameter), key))
+        spare = self._host_state_buffers.get(place := (id(parameter), key))
         if spare is None or (spare.shape, spare.stride(), spare.dtype) != (value.shape, value.stride(), value.dtype):
-            spare = self._spare[place] = torch.empty_like(value)
+            spare = self._host_state_buffers[place] = torch.empty_like(value)
         return spare.copy_(value.detach())

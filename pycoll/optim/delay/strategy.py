@@ -1,10 +1,10 @@
 """A DistributedOptimizer's step with delay=1.
 
-Step t sends its gradients, and returns without their mean. Step t + 1 applies that mean as step t would have: with its
-clipping and its learning rate. Meanwhile a trial step with the rank's estimate of the mean predicts the result, and
-the gradients of step t + 1 are taken there.
+Step t starts to average its gradients, and returns without waiting for the mean. Step t + 1 applies that mean with the
+clipping and the learning rate of step t. Meanwhile a trial step with this rank's estimate of the mean predicts the
+updated weights, and the gradients of step t + 1 are computed at these trial weights.
 
-A rank can apply the mean earlier, without the others, and does so before the script evaluates or saves the model.
+A rank can apply the mean earlier, without the other ranks, and does so before the script evaluates or saves the model.
 """
 
 import math
@@ -33,7 +33,7 @@ from .update import LateClip, Update
 from .weights import TrialWeights
 
 KEY, VERSION = "delay", 1  # These belong to the entry in a state dict.
-_STEPS_TO_TRIAL = 2  # After so many delayed steps at most, a pass has trial weights.
+_STEPS_UNTIL_TRIAL_WEIGHTS = 2  # After so many delayed steps at most, a pass has trial weights.
 _LIST_ITEM_TYPES: dict[str, Any] = {"weights": torch.Tensor, "checksums": int}
 _LIST_ITEM_TYPES |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 
@@ -41,7 +41,7 @@ _LIST_ITEM_TYPES |= dict.fromkeys(("means", "norms"), torch.Tensor | None)
 class DelayedAveraging(Strategy):
     """The strategy in which every rank steps with the mean of all ranks' gradients, one step late.
 
-    hooks: those of the optimizer.
+    hooks: the DistributedOptimizer's gradient hooks, through which torch's clipping functions reach clip_later().
     """
 
     def __init__(
@@ -53,10 +53,10 @@ class DelayedAveraging(Strategy):
         self._watch = ModelWatch(self._weights, self._before_read)
         self._current_update = Update()
         self._delayed_update: Update | None = None
-        self._is_first, self._has_warned = True, False
+        self._is_first_step, self._has_warned = True, False
         self._delayed_steps = 0  # since parameters were last added
         # The script learns a mean's norms, and whether it has overflowed, in the next step.
-        self._norms: list[Any] = []
+        self._last_mean_norms: list[Any] = []
         self._has_overflowed = False
         self._handles = [  # A script may save and load the wrapped optimizer itself.
             optimizer.register_state_dict_pre_hook(lambda _: self.flush()),
@@ -79,13 +79,13 @@ class DelayedAveraging(Strategy):
         optimizer.zero_grad(set_to_none=set_to_none)
 
     def on_gradient(self, parameter: torch.Tensor) -> None:
-        """Ends a skipped step, if there is one. A backward pass sends nothing."""
+        """Finishes the previous step if the script has skipped it. No gradient is sent during a backward pass."""
         self.skip_step()
 
     def skip_step(self) -> None:
         skipped = self._current_update
         if skipped.is_scaled or skipped.is_sent:
-            self._current_update, self._norms = Update(), []
+            self._current_update, self._last_mean_norms = Update(), []
             self._await_mean(skipped)
 
     def synchronize(self) -> None:
@@ -93,7 +93,7 @@ class DelayedAveraging(Strategy):
         if not update.is_sent and self._hooks.are_spent():
             self.flush()
         elif not update.is_averaged:
-            self._send()
+            self._send_gradients()
             self._await_mean(update)
             for parameter, copy in self._background.copies.copy_of.items():
                 parameter.grad = None if copy.grad is None else copy.grad.clone()
@@ -126,12 +126,15 @@ class DelayedAveraging(Strategy):
         return clip()  # torch's function calls clip_later().
 
     def clip_later(self, strategies: Sequence[DelayedAveraging], parameters: list[torch.Tensor], clip: Clip) -> Any:
-        """Clips this rank's estimate for the trial step, and the means once they arrive. Collective.
+        """Clips this rank's estimated gradients now, and the averaged gradients once they arrive. Collective.
 
-        strategies: those that own the parameters. Returns the norm of the last step's mean, which all ranks have.
+        Returns the norm of the previous step's averaged gradients, which all ranks have. If there is no such norm, it
+        waits for this step's average and returns its norm.
+
+        strategies: the strategy of each optimizer that owns some of `parameters`.
         """
         for each in strategies:
-            each._send()
+            each._send_gradients()
         late, number = (
             LateClip(clip, parameters, [each._background for each in strategies]),
             len(self._current_update.clips),
@@ -141,13 +144,13 @@ class DelayedAveraging(Strategy):
         for each in strategies:
             each._current_update.clips.append(late)
             each._current_update.stamps = Stamps(each._parameters.gradients())
-        return self._norms[number] if number < len(self._norms) else late.run()
+        return self._last_mean_norms[number] if number < len(self._last_mean_norms) else late.run()
 
     @not_traced
     def step(self, optimizer: torch.optim.Optimizer, closure: Closure | None) -> Any:
         with torch.enable_grad():
             loss = closure() if closure else None
-        self._send()
+        self._send_gradients()
         update, self._current_update = self._current_update, Update()
         if update.is_averaged:
             if self._is_usable(update):
@@ -156,24 +159,28 @@ class DelayedAveraging(Strategy):
             update.options, self._delayed_update = options_of(optimizer), update
             self._predict_weights()
             self._delayed_steps += 1
-            if self._delayed_steps <= _STEPS_TO_TRIAL:  # A buffer that follows the weights begins to differ there.
+            # A buffer that follows the weights begins to differ there.
+            if self._delayed_steps <= _STEPS_UNTIL_TRIAL_WEIGHTS:
                 self._group.model.note_mismatch()
-        self._is_first = False
+        self._is_first_step = False
         return loss
 
     def _predict_weights(self) -> None:
-        """Takes the trial step that predicts the next weights, or waits for the mean if a prediction is useless."""
+        """Predicts the next weights by a trial step with this rank's estimate of the mean gradient.
+
+        In the first step, or if no forward pass was detected, it waits for the real mean and applies that instead.
+        """
         is_unseen = not self._watch.has_seen_pass and bool(self._parameters.gradients())
         if is_unseen:
             self._watch.note_miss()
-            if self._watch.is_blind and not self._is_first and not self._has_warned:
+            if self._watch.is_blind and not self._is_first_step and not self._has_warned:
                 self._has_warned = True
                 log.warning(
                     "%s: rank %d waits for its gradients despite delay=1, since it has seen no forward pass; call a "
                     "module that has the parameters, outside of compiled functions",
                     *(self._group.caller, self._group.comm.rank),
                 )
-        if is_unseen or self._is_first:  # Without a state, Adam would follow the signs of this rank's gradients.
+        if is_unseen or self._is_first_step:  # Without a state, Adam would follow the signs of this rank's gradients.
             self.flush()
         else:
             match_strides(self._optimizer)
@@ -186,7 +193,7 @@ class DelayedAveraging(Strategy):
 
     # An update.
 
-    def _send(self) -> None:
+    def _send_gradients(self) -> None:
         """Starts to average this step's gradients, unless they have been sent already. Collective."""
         update, group = self._current_update, self._group
         if update.is_sent:
@@ -210,7 +217,7 @@ class DelayedAveraging(Strategy):
         update.is_sent, update.stamps = True, Stamps(self._parameters.gradients())
 
     def _apply_previous_step(self) -> None:
-        """Ends this step's passes, and applies the last step's mean."""
+        """Takes the trial weights out of the model, and applies the previous step's averaged gradients."""
         self._watch.end_passes()
         if self._watch.lacks_backward:
             self._watch.lacks_backward = False
@@ -226,21 +233,21 @@ class DelayedAveraging(Strategy):
         update, self._delayed_update = self._delayed_update, None
         if update is None:
             return
-        self._norms = []  # Clipping may raise.
+        self._last_mean_norms = []  # Clipping may raise.
         self._background.wait(is_due=is_due)
-        self._norms = self._await_mean(update)
+        self._last_mean_norms = self._await_mean(update)
         with self._using_means():
             if self._is_usable(update):
                 with former_options(self._optimizer, update.options):
                     self._optimizer.step()
 
     def _await_mean(self, update: Update) -> list[Any]:
-        """Waits for the update's mean, clips it, and returns the norms."""
+        """Waits for the averaged gradients, repeats the script's clipping calls on them, and returns the norms."""
         self._background.wait()
         return [clip.run() for clip in update.clips]
 
     def _is_usable(self, update: Update) -> bool:
-        """Returns False for a mean that is not finite, if the script scales or clips.
+        """Returns False if the averaged gradients are not finite and the script uses a GradScaler or clips.
 
         Such a script would skip the step, but learns of the overflow too late.
         """
@@ -251,7 +258,7 @@ class DelayedAveraging(Strategy):
 
     @contextmanager
     def _using_means(self) -> Iterator[None]:
-        """Temporarily gives the parameters the means in place of this rank's gradients."""
+        """Temporarily sets each parameter's .grad to the averaged gradient, in place of this rank's own."""
         copies = self._background.copies.copy_of
         own = [parameter.grad for parameter in copies]
         try:
@@ -277,9 +284,9 @@ class DelayedAveraging(Strategy):
         self._try_to_flush()
 
     def _try_to_flush(self) -> bool:
-        """Applies the delayed update and returns True, or returns False if the script has since changed the weights.
+        """Applies the delayed update, if any. Returns False instead if the script has changed weights since step().
 
-        The trial weights stay in use.
+        The next training pass still uses the trial weights.
         """
         self._watch.end_passes()
         if self._delayed_update:
@@ -305,7 +312,8 @@ class DelayedAveraging(Strategy):
     def read(self, saved: Sequence[Entries]) -> list[dict[str, Any]]:
         """Validates the "pycoll" entries of the ranks' saved states, and returns the argument for load().
 
-        A rank can use the trial weights that any rank has saved. Raises InvalidArgument.
+        A rank can use the trial weights that any rank has saved. Raises InvalidArgument if an entry is damaged, or is
+        from a later release.
         """
         parts = [each.part(KEY).versioned(VERSION) for each in saved if KEY in each.state]
         for part in parts:
@@ -318,7 +326,7 @@ class DelayedAveraging(Strategy):
         return [dict(part.state) for part in parts]
 
     def load(self, saved: list[dict[str, Any]]) -> None:
-        self._weights.has_trial, self._norms, self._has_overflowed = False, [], False
+        self._weights.has_trial, self._last_mean_norms, self._has_overflowed = False, [], False
         self._background.estimate.load(1.0, [])
         if saved:
             own = saved[self._group.comm.rank % len(saved)]
@@ -330,19 +338,19 @@ class DelayedAveraging(Strategy):
         self._load_common_state(self._group.comm.broadcast_object(self._common_state(), root))
 
     def _common_state(self) -> dict[str, Any]:
-        norms = [None if norm is None else norm.to("cpu", copy=True) for norm in self._norms]
-        return {"is_first": self._is_first, "norms": norms, "has_overflowed": self._has_overflowed}
+        norms = [None if norm is None else norm.to("cpu", copy=True) for norm in self._last_mean_norms]
+        return {"is_first": self._is_first_step, "norms": norms, "has_overflowed": self._has_overflowed}
 
     def _load_common_state(self, common: dict[str, Any]) -> None:
-        self._norms = [None if norm is None else norm.to(self._device) for norm in common["norms"]]
-        self._is_first, self._has_overflowed = bool(common["is_first"]), bool(common["has_overflowed"])
+        self._last_mean_norms = [None if norm is None else norm.to(self._device) for norm in common["norms"]]
+        self._is_first_step, self._has_overflowed = bool(common["is_first"]), bool(common["has_overflowed"])
 
     @property
     def _device(self) -> torch.device:
         return self._parameters.named()[0][1].device
 
     def cancel(self) -> None:
-        """Applies the last mean, unless the script has replaced the weights that it belongs to."""
+        """Applies the delayed update, or discards it if the script has replaced the weights that it belongs to."""
         if not self._try_to_flush():
             update, self._delayed_update = self._delayed_update, None
             assert update

@@ -1,4 +1,4 @@
-"""Records of what the script has requested in a step whose mean has not arrived yet."""
+"""Records how the script has scaled and clipped a step's gradients, for when their delayed average arrives."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,20 +12,22 @@ from .steps import Options
 
 
 class LateClip:
-    """A call by which the script has clipped the gradients of some optimizers. It is repeated once, on their means."""
+    """A gradient clipping call of the script, which is repeated once on the averaged gradients when they arrive."""
 
     def __init__(self, clip: Clip, parameters: list[torch.Tensor], backgrounds: list[BackgroundAveraging]) -> None:
         self._clip, self._backgrounds, self._norm = clip, backgrounds, None
-        self._copies = [each.copies.copy_of[p] for p in parameters for each in backgrounds if p in each.copies.copy_of]
+        self._parameter_copies = [
+            each.copies.copy_of[p] for p in parameters for each in backgrounds if p in each.copies.copy_of
+        ]
 
     def run(self) -> Any:
-        """Clips the means on the first call, and returns the result of that clipping."""
+        """Waits for the averaged gradients and clips them, on the first call only. Returns the clipping's result."""
         backgrounds, self._backgrounds = self._backgrounds, []
         for background in backgrounds:
             background.wait()
         if backgrounds:
             with torch.no_grad():
-                self._norm = self._clip(self._copies)
+                self._norm = self._clip(self._parameter_copies)
         return self._norm
 
 

@@ -1,4 +1,8 @@
-"""The two sets of weights of a delayed update: those that all ranks share, and this rank's trial weights."""
+"""The two sets of weights under delay=1.
+
+The shared weights are the same on all ranks. The trial weights are this rank's prediction of the shared weights after
+the update that is still in flight.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -14,35 +18,36 @@ Tensors = list[torch.Tensor]
 
 
 class TrialWeights:
-    """Keeps the shared and the trial weights, and copies either into the model. Checksums reveal edits to them.
+    """Stores the weights that all ranks share and this rank's trial (predicted) weights, and puts either in the model.
 
-    Values are copied, because cuDNN and CUDA graphs keep a parameter's address.
+    Checksums reveal if the script edits them. Values are copied, because cuDNN and CUDA graphs keep a parameter's
+    address.
     """
 
     def __init__(self) -> None:
         self.named: list[Named] = []
         #: These stay as they are while gradients travel, so the buckets use them as their parameters.
         self.shared: Tensors = []
-        self._trial: Tensors = []
+        self._trial_weights: Tensors = []
         self._shared_sums: list[int] = []
         self._trial_sums: list[int] = []
-        self._is_copied = False  # `shared` has the weights of those checksums.
+        self._is_shared_copy_current = False  # `shared` has the weights of those checksums.
         self.has_trial = False
         self.is_trial = False  # The model has the trial weights.
         self.refuses_edits = False
 
     def add(self, named: Sequence[Named]) -> None:
-        """Adds parameters, while the model has the shared weights."""
+        """Adds parameters. Call it while the model holds the shared weights, not the trial weights."""
         self.named += named
         self.shared += [parameter.detach().clone().requires_grad_() for _, parameter in named]
-        self._trial += [torch.empty_like(parameter, requires_grad=False) for _, parameter in named]
+        self._trial_weights += [torch.empty_like(parameter, requires_grad=False) for _, parameter in named]
         self.has_trial = False
 
     def keep_shared(self) -> None:
         """Saves the model's present weights as the shared ones."""
         self._shared_sums = self._checksums()
         _copy(self.shared, self._weights())
-        self._is_copied = True
+        self._is_shared_copy_current = True
 
     @property
     def is_edited(self) -> bool:
@@ -58,13 +63,16 @@ class TrialWeights:
 
     @contextmanager
     def making_trial(self) -> Iterator[None]:
-        """Temporarily points the parameters at a copy of the shared weights, which then becomes the trial weights."""
+        """Returns a context for the trial step, in which the parameters point at a copy of the shared weights.
+
+        On exit, the updated copy becomes the trial weights, and the parameters point at their own memory again.
+        """
         weights = self._weights()
-        _copy(self._trial, weights)
-        self._point_to(self._trial)
+        _copy(self._trial_weights, weights)
+        self._point_to(self._trial_weights)
         try:
             yield
-            self._trial, self._trial_sums, self.has_trial = self._weights(), self._checksums(), True
+            self._trial_weights, self._trial_sums, self.has_trial = self._weights(), self._checksums(), True
         finally:
             self._point_to(weights)
 
@@ -80,9 +88,9 @@ class TrialWeights:
             if self.refuses_edits:
                 raise self.edited()
         if self.has_trial:
-            if not self._is_copied:
+            if not self._is_shared_copy_current:
                 self.keep_shared()
-            _copy(self._weights(), self._trial)
+            _copy(self._weights(), self._trial_weights)
             self.is_trial = True
 
     def use_shared(self) -> None:
@@ -108,7 +116,7 @@ class TrialWeights:
 
     def state_dict(self) -> dict[str, object]:
         """Returns the trial weights, and the checksums of the shared weights that they belong to."""
-        trial = [each.to("cpu", copy=True) for each in self._trial] if self.has_trial else []
+        trial = [each.to("cpu", copy=True) for each in self._trial_weights] if self.has_trial else []
         return {"weights": trial, "checksums": list(self._shared_sums) if trial else []}
 
     def load(self, trial: Tensors, sums: list[int]) -> None:
@@ -116,11 +124,15 @@ class TrialWeights:
 
         The model may be loaded before or after. If it does not match the checksums, the trial weights are not used.
         """
-        self.has_trial = [(x.shape, x.dtype) for x in trial] == [(x.shape, x.dtype) for x in self._trial]
+        self.has_trial = [(x.shape, x.dtype) for x in trial] == [(x.shape, x.dtype) for x in self._trial_weights]
         if self.has_trial:
-            for own, saved in zip(self._trial, trial, strict=True):
+            for own, saved in zip(self._trial_weights, trial, strict=True):
                 own.copy_(saved)
-            self._shared_sums, self._trial_sums, self._is_copied = sums, checksums_of(self._trial), False
+            self._shared_sums, self._trial_sums, self._is_shared_copy_current = (
+                sums,
+                checksums_of(self._trial_weights),
+                False,
+            )
 
     def _weights(self) -> Tensors:
         """Returns the parameters' memory. A write to it does not invalidate what autograd has saved."""

@@ -1,12 +1,13 @@
 """Detects parameters that the script has replaced or frozen between two steps.
 
-Version counters miss writes through `data`, and count a swap that was undone. So a fixed sample of each parameter is
-compared instead, whose cost does not depend on the parameter's size. The counters only say where to search for an edit
-of a few rows, which the sample misses. An exact comparison would need another copy of the model. The first step still
-has such a copy in the global parameters, so it compares all elements.
+Torch's version counters miss writes through `data`, and count a swap that was undone. So a fixed sample of each
+parameter's elements is compared instead, at a cost that does not depend on the parameter's size. The counters only say
+where to search for an edit of a few rows, which the sample misses. An exact comparison would need another copy of the
+model. In the first step the global (last synchronized) parameters are still such a copy, so it compares all elements.
 
 A replacement, such as loaded weights, must not pass through the codec and the outer optimizer. An edit that belongs to
-training must: a clamp or a mask, which takes back at most the last step, and an edit of similar size after every step.
+training must pass through them. Such edits are a clamp or a mask, which takes back at most the last step, and an edit
+of similar size after every step.
 """
 
 import math
@@ -24,144 +25,162 @@ _MAX_SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in t
 
 
 class EditWatch:
-    """Detects replaced and frozen parameters, which it identifies by their index in `flat`.
+    """Detects parameters that the script has replaced or frozen, and identifies them by their index in `flat`.
 
-    shared: the global parameters, if any. round_length: in steps.
+    shared: the global (last synchronized) parameters as a flat tensor, if there are any.
+    round_length: the number of steps between synchronizations.
     """
 
     def __init__(self, flat: Flat, shared: torch.Tensor | None, round_length: int) -> None:
-        self._flat, self._shared, self._round_length = flat, shared, round_length
+        self._flat, self._global_parameters, self._round_length = flat, shared, round_length
         self._is_sharded = any(map(is_dtensor, flat.parameters))
         self._device = flat.parameters[0].device
-        self._counts = [shape.numel() for shape in flat.shapes]
+        self._element_counts = [shape.numel() for shape in flat.shapes]
         self._is_large = torch.tensor([shape.numel() >= 8 for shape in flat.shapes], device="cpu")
         # These samples stay on the device until _read_sample() has to wait anyway.
-        self._recorded: list[torch.Tensor] = []
-        self._seen = self._read_sample()
+        self._pending_samples: list[torch.Tensor] = []
+        self._baseline_sample = self._read_sample()
         self._versions = flat.versions()
-        self._written: set[int] = set()  # The counters of these changed before the last step.
+        self._last_written_indices: set[int] = set()  # The counters of these changed before the last step.
         self._dtypes = [parameter.dtype for parameter in flat.parameters]
         count = len(flat.parameters)
-        self._moved = self._seen.new_zeros(count)  # The norms of the last step, over the sample.
-        self._edits = self._seen.new_zeros(3, count)  # Those of the edits before the last three steps.
-        self._frozen_steps, self._freezes = [0] * count, [0] * count
+        self._last_step_norms = self._baseline_sample.new_zeros(count)  # The norms of the last step, over the sample.
+        # The norms of the edits before the last three steps.
+        self._recent_edit_norms = self._baseline_sample.new_zeros(3, count)
+        self._frozen_steps, self._freeze_counts = [0] * count, [0] * count
         self._has_stepped = False
-        self._saved_edit: torch.Tensor | None = None  # It is set from load_state_dict() to the next step.
+        self._saved_edit_norms: torch.Tensor | None = None  # It is set from load_state_dict() to the next step.
 
     @property
     def was_edited(self) -> bool:
-        """Whether anything was changed before the present step."""
-        return bool(self._edits[0].any())
+        """Whether the script has changed any sampled element between the previous step and the present one."""
+        return bool(self._recent_edit_norms[0].any())
 
     def replaced(self, frozen: set[int]) -> set[int]:
-        """Returns the parameters that were replaced since the last step. For `frozen` ones any change counts."""
-        return self._find_replaced(self._read_sample(), frozen) | self._with_outliers(self._written_indices())
+        """Returns the indices of the parameters that the script has replaced since the last step.
+
+        frozen: the indices of frozen parameters, for which any change counts as a replacement.
+        """
+        return self._find_replaced(self._read_sample(), frozen) | self._indices_with_outliers(self._written_indices())
 
     def accept(self, frozen: set[int], *, is_step: bool) -> set[int]:
         """Returns replaced(), and makes the present parameters the baseline for later calls."""
         now, written = self._read_sample(), self._written_indices()
-        replaced = self._find_replaced(now, frozen) | self._with_outliers(written)
-        if is_step and torch.equal(now, self._seen) and not self._edits.any():
-            self._moved = torch.zeros_like(self._moved)
+        replaced = self._find_replaced(now, frozen) | self._indices_with_outliers(written)
+        if is_step and torch.equal(now, self._baseline_sample) and not self._recent_edit_norms.any():
+            self._last_step_norms = torch.zeros_like(self._last_step_norms)
         elif is_step:
-            edit = _norms(now - self._seen)
+            edit = _norms(now - self._baseline_sample)
             # A clamp that is left out once, as it is after synchronize(), takes back two steps the next time.
-            self._moved = self._moved.masked_fill((edit > 0) | (self._edits[0] == 0) | self._moved.isinf(), 0)
-            self._edits = torch.cat([edit[None], self._edits[:2]])
+            self._last_step_norms = self._last_step_norms.masked_fill(
+                (edit > 0) | (self._recent_edit_norms[0] == 0) | self._last_step_norms.isinf(), 0
+            )
+            self._recent_edit_norms = torch.cat([edit[None], self._recent_edit_norms[:2]])
         if is_step:
-            self._has_stepped, self._written = True, written
-        self._seen, self._saved_edit = now, None
+            self._has_stepped, self._last_written_indices = True, written
+        self._baseline_sample, self._saved_edit_norms = now, None
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
         return replaced
 
     def record(self) -> None:
         """Samples the parameters after the optimizer's own writes, so that those do not count as edits."""
-        self._recorded.append(self._sample())
+        self._pending_samples.append(self._sample())
         self._versions = self._flat.versions()
 
     def frozen(self, *, is_step: bool) -> set[int]:
-        """Returns the frozen parameters. During a step, call it after the inner optimizer's step."""
+        """Returns the indices of the frozen parameters. During a step, call it after the inner optimizer's step."""
         frozen: set[int] = set()
         idle = {i: parameter for i, parameter in enumerate(self._flat.parameters) if not parameter.requires_grad}
         if not idle and not any(self._frozen_steps):
             return frozen
         # A gradient that was left behind lets the inner optimizer go on changing the parameter.
         has_gradients = any(parameter.grad is not None for parameter in idle.values())
-        moves = (self._read_sample() != self._seen).any(1).tolist() if has_gradients else []
-        for i in range(len(self._counts)):
+        moves = (self._read_sample() != self._baseline_sample).any(1).tolist() if has_gradients else []
+        for i in range(len(self._element_counts)):
             rests = i in idle and (idle[i].grad is None or not moves[i])
             steps = self._frozen_steps[i] + 1 if rests else 0
-            freezes = 0 if steps > self._round_length else self._freezes[i] + (steps == 1)
+            freezes = 0 if steps > self._round_length else self._freeze_counts[i] + (steps == 1)
             if rests and freezes <= _MAX_SHORT_FREEZES:
                 frozen.add(i)
             if is_step:
-                self._frozen_steps[i], self._freezes[i] = steps, freezes
+                self._frozen_steps[i], self._freeze_counts[i] = steps, freezes
         return frozen
 
     def is_not_as_saved(self) -> bool:
-        """Whether a state was loaded since the last step, and the model is not the one that it was saved with."""
-        return self._saved_edit is not None and not torch.allclose(self._saved_edit, self._pending_edit_norms())
+        """Whether load_state_dict() was called since the last step, but the model is not the one saved with it."""
+        return self._saved_edit_norms is not None and not torch.allclose(
+            self._saved_edit_norms, self._pending_edit_norms()
+        )
 
     def _pending_edit_norms(self) -> torch.Tensor:
-        return _norms(self._read_sample() - self._seen)
+        return _norms(self._read_sample() - self._baseline_sample)
 
     def _find_replaced(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
-        if self._shared is not None and self.is_not_as_saved():
+        if self._global_parameters is not None and self.is_not_as_saved():
             # The global model, or another rank's, is as near to the global parameters as the saved one was.
-            shared = _on_host(self._sample(self._flat.split(self._shared)))
-            if (now - shared).norm() <= 3 * (self._seen - shared).norm() + self._rounding_tolerance().norm():
+            shared = _on_host(self._sample(self._flat.split(self._global_parameters)))
+            if (now - shared).norm() <= 3 * (self._baseline_sample - shared).norm() + self._rounding_tolerance().norm():
                 return cast
-        if self._shared is not None and not self._has_stepped:
+        if self._global_parameters is not None and not self._has_stepped:
             # The global parameters are still a whole copy, so no edit is missed.
-            pairs = zip(self._flat.tensors(), self._flat.split(self._shared), strict=True)
+            pairs = zip(self._flat.tensors(), self._flat.split(self._global_parameters), strict=True)
             return cast | {i for i, (own, shared) in enumerate(pairs) if not _is_close(own, shared.to(own))}
-        if torch.equal(now, self._seen):
+        if torch.equal(now, self._baseline_sample):
             return cast
-        edit, differs = _norms(now - self._seen), now != self._seen
+        edit, differs = _norms(now - self._baseline_sample), now != self._baseline_sample
         # Going back to recent weights may be a small edit too, but unlike a clamp it changes every element, once.
-        is_sudden = self._is_large & (differs.sum(1) > 0.9 * SAMPLE_SIZE) & ~self._edits[:2].any(0)
-        habitual = torch.minimum(4 * self._edits.median(0).values, _norms(self._seen) / 4)
-        allowed = self._moved * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding_tolerance()
+        is_sudden = self._is_large & (differs.sum(1) > 0.9 * SAMPLE_SIZE) & ~self._recent_edit_norms[:2].any(0)
+        habitual = torch.minimum(4 * self._recent_edit_norms.median(0).values, _norms(self._baseline_sample) / 4)
+        allowed = self._last_step_norms * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding_tolerance()
         changed = set(differs.any(1).nonzero().flatten().tolist())
         return cast | (changed if (edit > allowed).any() else changed & frozen)
 
     def _rounding_tolerance(self) -> torch.Tensor:
-        return _norms(self._seen) * self._seen.new_tensor([_tolerance(dtype) for dtype in self._dtypes])
+        return _norms(self._baseline_sample) * self._baseline_sample.new_tensor(
+            [_tolerance(dtype) for dtype in self._dtypes]
+        )
 
     def _written_indices(self) -> set[int]:
         versions = self._flat.versions()
         return set() if versions == self._versions else {i for i, v in enumerate(versions) if v != self._versions[i]}
 
-    def _with_outliers(self, written: set[int]) -> set[int]:
-        """Returns those of the `written` parameters that have an element far from its global value.
+    def _indices_with_outliers(self, written: set[int]) -> set[int]:
+        """Returns the indices in `written` whose parameter has an element far from its last synchronized value.
 
-        The distance must far exceed both the sample's largest change in this round and a typical weight. The search
-        reads all elements, so it skips parameters that the script writes in every step.
+        The distance must far exceed both the sample's largest change since that synchronization and a typical weight.
+        The search reads all elements, so it skips parameters that the script writes in every step.
         """
-        indices = [i for i in written - self._written if self._counts[i] > SAMPLE_SIZE]
-        if not indices or self._shared is None:
+        indices = [i for i in written - self._last_written_indices if self._element_counts[i] > SAMPLE_SIZE]
+        if not indices or self._global_parameters is None:
             return set()
-        parts = self._flat.split(self._shared)
+        parts = self._flat.split(self._global_parameters)
         shared = _on_host(self._sample(parts))
-        limits = torch.maximum(4 * (self._seen - shared).abs().amax(1), 2 * _norms(shared) / math.sqrt(SAMPLE_SIZE))
+        limits = torch.maximum(
+            4 * (self._baseline_sample - shared).abs().amax(1), 2 * _norms(shared) / math.sqrt(SAMPLE_SIZE)
+        )
         distances = {i: (parts[i] - local(self._flat.parameters[i]).to(parts[i].device)).abs_().max() for i in indices}
         return {i for i in indices if 0 < float(limits[i]) < float(distances[i])}
 
     def _read_sample(self) -> torch.Tensor:
-        """Returns the present sample, and updates `_seen` and `_moved`. It waits for the device once."""
-        *recorded, now = _on_host(torch.stack([*self._recorded, self._sample()])).unbind()
+        """Returns a sample of the current parameters, on the host. It waits for the device once.
+
+        It first folds the samples from record() into `_baseline_sample` and `_last_step_norms`.
+        """
+        *recorded, now = _on_host(torch.stack([*self._pending_samples, self._sample()])).unbind()
         for sample in recorded:
-            self._moved = self._moved + _norms(sample - self._seen)
-            self._seen = sample
-        self._recorded = []
+            self._last_step_norms = self._last_step_norms + _norms(sample - self._baseline_sample)
+            self._baseline_sample = sample
+        self._pending_samples = []
         return now
 
     @torch.no_grad()
     def _sample(self, tensors: Sequence[torch.Tensor] = ()) -> torch.Tensor:
         """Returns one row of sampled elements for each tensor, by default for each parameter."""
         flat = self._flat
-        pairs = zip(tensors or (flat.tensors() if self._is_sharded else flat.parameters), self._counts, strict=True)
+        pairs = zip(
+            tensors or (flat.tensors() if self._is_sharded else flat.parameters), self._element_counts, strict=True
+        )
         rows = [each.take(sample_indices(n, each.device)) if n else each.new_zeros(SAMPLE_SIZE) for each, n in pairs]
         return torch.cat(rows).view(-1, SAMPLE_SIZE).to(self._device, flat.dtype)
 
@@ -169,16 +188,22 @@ class EditWatch:
         """Returns the state that lets a resumed run classify edits as this one does."""
         edit = self._pending_edit_norms()
         return {
-            "sample": self._seen.clone(),
-            "norms": torch.stack([edit if self._saved_edit is None else self._saved_edit, self._moved, *self._edits]),
+            "sample": self._baseline_sample.clone(),
+            "norms": torch.stack(
+                [
+                    edit if self._saved_edit_norms is None else self._saved_edit_norms,
+                    self._last_step_norms,
+                    *self._recent_edit_norms,
+                ]
+            ),
             "frozen_steps": list(self._frozen_steps),
-            "freezes": list(self._freezes),
+            "freezes": list(self._freeze_counts),
             "has_stepped": self._has_stepped,
         }
 
     def check(self, saved: Entries) -> None:
         """Raises InvalidArgument for a damaged state_dict()."""
-        count = len(self._seen)
+        count = len(self._baseline_sample)
         for key, shape in ("sample", (count, SAMPLE_SIZE)), ("norms", (5, count)):
             if not torch.is_tensor(got := saved.get(key)) or got.shape != shape:
                 raise saved.wrong(key, f"a tensor of {list(shape)}")
@@ -188,31 +213,35 @@ class EditWatch:
         saved.flag("has_stepped")
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """Loads a state, before or after the model is loaded.
+        """Loads a state_dict(). The model may be loaded before or after this call.
 
-        None stands for a checkpoint without this state. Whichever model is loaded then does not count as an edit.
+        state: None for a checkpoint that lacks it. The model that is loaded then never counts as an edit.
         """
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
-        self._recorded, self._written = [], set(range(len(self._counts)))  # Loading the model is no edit of rows.
+        # Loading the model is no edit of rows.
+        self._pending_samples, self._last_written_indices = [], set(range(len(self._element_counts)))
         if state is None:
-            self._moved = torch.full_like(self._moved, math.inf)
-            self._has_stepped, self._saved_edit = True, None
+            self._last_step_norms = torch.full_like(self._last_step_norms, math.inf)
+            self._has_stepped, self._saved_edit_norms = True, None
             return
-        self._seen, norms = (state[key].to(self._seen, copy=True) for key in ("sample", "norms"))
-        self._moved, self._edits = norms[1], norms[2:]
+        self._baseline_sample, norms = (state[key].to(self._baseline_sample, copy=True) for key in ("sample", "norms"))
+        self._last_step_norms, self._recent_edit_norms = norms[1], norms[2:]
         # After a step of infinite norm, any model fits.
-        self._saved_edit = None if self._moved.isinf().all() else norms[0]
-        self._frozen_steps, self._freezes = list(state["frozen_steps"]), list(state["freezes"])
+        self._saved_edit_norms = None if self._last_step_norms.isinf().all() else norms[0]
+        self._frozen_steps, self._freeze_counts = list(state["frozen_steps"]), list(state["freezes"])
         self._has_stepped = state["has_stepped"]
 
 
 def _on_host(samples: torch.Tensor) -> torch.Tensor:
-    """Returns the samples on the host and made finite, so that a recovery from NaN is an edit like any other."""
+    """Returns the samples on the CPU, with NaNs zeroed and huge values clamped.
+
+    Overwriting NaN weights then counts as an edit like any other.
+    """
     return samples.cpu().nan_to_num_(0.0).clamp_(-1e15, 1e15)
 
 
 def _tolerance(dtype: torch.dtype) -> float:
-    """Returns the relative error of an edit that was undone by arithmetic, as SAM and schedule-free optimizers do."""
+    """Returns the relative rounding error to allow when an edit is undone, as SAM and schedule-free optimizers do."""
     return max(torch.finfo(dtype).eps, 1e-6)
 
 

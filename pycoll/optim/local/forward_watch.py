@@ -11,20 +11,21 @@ from ...runtime.torch_internals.module_hooks import GLOBAL_HOOKS, add_hook, remo
 
 
 class ForwardWatch:
-    """Calls a bound method before the first forward pass that trains one of its parameters, once after each arm().
+    """Calls the bound method `on_forward` before the first training forward pass after each arm().
 
-    The optimizer knows no module, so a global hook searches for them, usually until the model's first call. From then
-    on only those modules have a hook. It is removed when it has fired, and so costs the rest of the pass nothing.
+    Only passes through a module with a parameter from add() count. An optimizer does not know the model's modules, so a
+    global forward hook searches for them, usually until the model's first call. From then on only those modules have a
+    hook. It is removed when it has fired, and so costs the rest of the pass nothing.
     """
 
     def __init__(self, on_forward: Callable[[], None]) -> None:
         self._on_forward = weakref.WeakMethod(on_forward)
         self._parameters: dict[int, torch.Tensor] = {}  # All of these are keyed by id.
-        self._unlocated: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
-        self._seen: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
+        self._parameters_without_module: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
+        self._searched_modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
         self._modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
         self._search_hook, self._module_hook = as_hook(self._search), as_hook(self._on_pre_forward)
-        self._is_armed = self._has_missed = self._saw_eval_mode = self._trains_in_eval_mode = False
+        self._is_armed = self._has_missed_forward = self._saw_eval_mode = self._trains_in_eval_mode = False
         self.is_blind = False  # The last step called no module, or only inside a compiled function.
         weakref.finalize(self, remove_hook, GLOBAL_HOOKS, self._search_hook)
         weakref.finalize(self, _unhook, self._modules, self._module_hook)
@@ -53,11 +54,13 @@ class ForwardWatch:
 
     def end_step(self) -> None:
         """Decides whether the next step must search for the modules again, and installs the forward hooks."""
-        if self._has_missed:  # The script may have compiled its model, or have set the gradients by itself.
+        if self._has_missed_forward:  # The script may have compiled its model, or have set the gradients by itself.
             self._start_search()
         else:  # A parameter that has got its gradient without a call of a module needs no hook, nor does a frozen one.
-            self._stop_searching([p for p in self._unlocated.values() if p.grad is not None or not p.requires_grad])
-        self._has_missed = False
+            self._stop_searching(
+                [p for p in self._parameters_without_module.values() if p.grad is not None or not p.requires_grad]
+            )
+        self._has_missed_forward = False
         self.arm()
 
     def note_miss(self) -> None:
@@ -65,24 +68,24 @@ class ForwardWatch:
         if not any(parameter.requires_grad for parameter in self._parameters.values()):
             return
         self._trains_in_eval_mode |= self._saw_eval_mode
-        self._has_missed, self.is_blind = True, not self._saw_eval_mode
+        self._has_missed_forward, self.is_blind = True, not self._saw_eval_mode
 
     def _start_search(self) -> None:
-        self._unlocated = dict(self._parameters)
-        self._seen.clear()
+        self._parameters_without_module = dict(self._parameters)
+        self._searched_modules.clear()
         add_hook(GLOBAL_HOOKS, self._search_hook)
 
     def _stop_searching(self, parameters: Iterable[torch.Tensor]) -> None:
         for parameter in parameters:
-            self._unlocated.pop(id(parameter), None)
-        if not self._unlocated:
+            self._parameters_without_module.pop(id(parameter), None)
+        if not self._parameters_without_module:
             remove_hook(GLOBAL_HOOKS, self._search_hook)
 
     def _search(self, module: torch.nn.Module, *_: Any) -> None:
         if not torch.is_grad_enabled():
             return
-        if id(module) not in self._seen:
-            self._seen.update({id(part): part for part in module.modules()})
+        if id(module) not in self._searched_modules:
+            self._searched_modules.update({id(part): part for part in module.modules()})
             self._watch_module(module)
             self.is_blind &= id(module) not in self._modules
         if id(module) in self._modules:
@@ -106,11 +109,11 @@ class ForwardWatch:
         # Some scripts evaluate without no_grad(), and others never call train().
         if not (module.training or self._trains_in_eval_mode):
             self._saw_eval_mode = True
-        elif self._is_armed and self._trains(module) and (on_forward := self._on_forward()):
+        elif self._is_armed and self._trains_watched_parameter(module) and (on_forward := self._on_forward()):
             self.is_blind = False
             on_forward()
 
-    def _trains(self, module: torch.nn.Module) -> bool:
+    def _trains_watched_parameter(self, module: torch.nn.Module) -> bool:
         """Returns whether the module trains a watched parameter.
 
         No step follows the call of a frozen module, such as a critic in the loss of its generator.

@@ -28,7 +28,11 @@ OuterOptimizer = Callable[[list[torch.nn.Parameter]], torch.optim.Optimizer]
 
 
 class Fragment:
-    """Parameters that are synchronized together, with their global values and the pseudo-gradient in flight."""
+    """Parameters that are synchronized together, with their global values and their outer optimizer.
+
+    The global values, `shared`, are those of the last synchronization. A rank's pseudo-gradient is the global values
+    minus its current ones.
+    """
 
     def __init__(
         self,
@@ -48,15 +52,18 @@ class Fragment:
         self.residual = view.residual
         self.resets = Resets(self._flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
         self._mean: torch.Tensor | None = None  # The mean pseudo-gradient, once the work is done.
-        self._launched: torch.Tensor | None = None  # This rank's parameters at launch(), if it keeps its progress.
+        self._parameters_at_launch: torch.Tensor | None = (
+            None  # This rank's parameters at launch(), if it keeps its progress.
+        )
         self._work: Any = None
         # Sign and Int2 cannot encode zero. With them, ranks exchange one bit per weight in the first round, and then
         # one per masked weight. On a GPU, that exchange waits for the device.
-        self._codec, self._masked = compression.codec if compression else None, MaskedWeights()
+        self._codec, self._masked_weights = compression.codec if compression else None, MaskedWeights()
         # A sparse mean cannot tell a matrix that only starts at zero, as one of LoRA's does, from a masked one. So
         # ranks exchange one bit per tensor in the first round, and for as long as such matrices remain.
         self._trained_zeros = CommonFlags()
-        self._unmasked: list[int] = []  # All ranks have changed all zeros of these parameters in the mean's round.
+        # All ranks have changed all zeros of these parameters in the mean's round.
+        self._unmasked_indices: list[int] = []
         self._rounds = 0
         self.differs = False  # This rank's parameters may differ from the global ones.
 
@@ -76,22 +83,22 @@ class Fragment:
 
     @property
     def under_way(self) -> bool:
-        """Whether a pseudo-gradient is in flight, as it is between launch() and merge()."""
+        """Whether a synchronization is in progress: launch() has been called, and merge() has not yet."""
         return self._mean is not None
 
     @torch.no_grad()
     def launch(self, alpha: float | None) -> None:
         """Starts to average the ranks' changes since the last synchronization. alpha: as later passed to merge()."""
         self.resets.on_launch()
-        self._launched = self._flat.read() if alpha is None else None
+        self._parameters_at_launch = self._flat.read() if alpha is None else None
         self._mean = self._flat.subtracted_from(self.shared)
-        self._unmasked = []
+        self._unmasked_indices = []
         if self._update_rule.fills_zeros:
             self._trained_zeros.post(self._comm, self._changed_all_zeros)
         if self._codec:
             if self.residual is not None and self._update_rule.decay < 1:
                 self.residual.mul_(self._update_rule.decay)
-            self._masked.start(self._comm, self._codec, self._unchanged_zeros)
+            self._masked_weights.start(self._comm, self._codec, self._unchanged_zeros)
             codec, step = self._codec.at(self._rounds), self._rounds
             self._work = self._comm.allreduce(
                 self._mean, op="avg", wait=False, codec=codec, feedback=self._feedback, step=step
@@ -101,8 +108,11 @@ class Fragment:
         self._rounds += 1
 
     def forget_masks(self) -> None:
-        """Makes the next round detect the masked zeros again. All ranks call it between the same two rounds."""
-        self._masked.restart()
+        """Makes the next synchronization detect anew which weights are pruned (held at zero).
+
+        All ranks must call it between the same two synchronizations.
+        """
+        self._masked_weights.restart()
         self._trained_zeros.restart()
 
     def _changed_all_zeros(self) -> np.ndarray:
@@ -117,19 +127,20 @@ class Fragment:
 
     @torch.no_grad()
     def merge(self, alpha: float | None) -> None:
-        """Waits for the mean, steps the outer optimizer, and writes the new global parameters into the model.
+        """Waits for the mean pseudo-gradient, steps the outer optimizer, and writes the result into the model.
 
-        alpha: the fraction of its own parameters that the rank keeps. With None it keeps its progress since launch().
+        alpha: the model gets alpha * this rank's parameters + (1 - alpha) * the new global parameters. With None it
+            gets the new global parameters plus this rank's progress since launch().
         """
         self.wait()
         assert self._mean is not None
         held = self.resets.on_arrival(self._mean)
-        self._update_rule.scale_(self._mean, self.shared, self._flat, self._unmasked)
+        self._update_rule.scale_(self._mean, self.shared, self._flat, self._unmasked_indices)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
         self._flat.read_into(self.shared, self.resets.pinned)  # The outer optimizer may have weight decay.
-        launched, self._launched = self._launched, None
+        launched, self._parameters_at_launch = self._parameters_at_launch, None
         self.differs = alpha != 0
         if alpha:
             own = self._flat.read()
@@ -158,10 +169,10 @@ class Fragment:
         """Returns this rank's state, after waiting for a pseudo-gradient in flight."""
         self.wait()
         kept = {"shared": self.shared.detach(), "mean": self._mean, "residual": self.residual}
-        if self._launched is not None:
-            kept["launched"] = self._launched
+        if self._parameters_at_launch is not None:
+            kept["launched"] = self._parameters_at_launch
         copies = {what: None if tensor is None else tensor.clone() for what, tensor in kept.items()}
-        unmasked = {"version": _UNMASKED_VERSION, "parameters": list(self._unmasked)}
+        unmasked = {"version": _UNMASKED_VERSION, "parameters": list(self._unmasked_indices)}
         return {
             **copies,
             **({"unmasked": unmasked} if self.under_way and self._update_rule.fills_zeros else {}),
@@ -189,12 +200,12 @@ class Fragment:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any], residual: torch.Tensor | None) -> None:
-        """Loads a state. residual: replaces the one in `state`, which may be another rank's."""
+        """Loads a state_dict(). residual: used in place of the residual in `state`, which may be another rank's."""
         self.wait()
         self.forget_masks()
-        self._unmasked = [] if state["mean"] is None else list(state["unmasked"]["parameters"])
+        self._unmasked_indices = [] if state["mean"] is None else list(state["unmasked"]["parameters"])
         self.shared.copy_(state["shared"])
-        self._mean, self._launched = (
+        self._mean, self._parameters_at_launch = (
             None if saved is None else saved.to(self.shared.device, copy=True)
             for saved in (state["mean"], state.get("launched"))
         )
@@ -216,8 +227,8 @@ class Fragment:
             self._work.wait()
             self._work = None
         if (unmasked := self._trained_zeros.wait()) is not None:
-            self._unmasked = np.flatnonzero(unmasked).tolist()
-        if self._mean is not None and (masked := self._masked.wait()) is not None:
+            self._unmasked_indices = np.flatnonzero(unmasked).tolist()
+        if self._mean is not None and (masked := self._masked_weights.wait()) is not None:
             mask = torch.from_numpy(masked).to(self._mean.device)
             self._mean.masked_fill_(mask, 0)
             if self.residual is not None:

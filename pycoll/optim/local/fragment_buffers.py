@@ -15,7 +15,7 @@ from .two_weights import Tensors, TwoWeights
 
 
 class _Parts(NamedTuple):
-    """Views of one fragment, for those parameters of a TensorGroup that have elements in it."""
+    """Views of one fragment's rows, for each parameter of a TensorGroup that has elements in that fragment."""
 
     indices: list[int]
     spares: Tensors
@@ -24,9 +24,10 @@ class _Parts(NamedTuple):
 
 
 class FragmentBuffers:
-    """Two float32 arrays as long as a fragment: its changes, which become their mean, and the codec's error.
+    """The two flat float32 buffers in which error reset averages one fragment (a quarter of each tensor's rows).
 
-    Each method takes the number of the exchange, which selects the fragment.
+    "changes" holds this rank's parameter changes, and after the all-reduce their mean. "errors" receives the codec's
+    compression error. In each method, `step` counts the all-reduces and so selects the fragment.
     """
 
     def __init__(self, weights: TwoWeights) -> None:
@@ -44,7 +45,7 @@ class FragmentBuffers:
             self._parts.append([_Parts(ids, *([each[i] for i in ids] for each in views)) for ids in used if ids])
 
     def arrays(self, step: int) -> tuple[torch.Tensor, torch.Tensor]:
-        """Returns the changes and the errors."""
+        """Returns the flat buffers of this step's fragment: the parameter changes, and their compression errors."""
         return self._arrays[step % FRAGMENTS]
 
     def fill(self, step: int) -> None:
@@ -58,12 +59,12 @@ class FragmentBuffers:
         self.arrays(step)[1].zero_()
 
     def read_shared(self, step: int) -> torch.Tensor:
-        """Returns a new array of the fragment's shared weights."""
+        """Returns a flat copy of this step's fragment of the weights that all ranks share."""
         shared = self._weights.spares if self._weights.is_own else self._weights.weights()
         return torch.cat([fragment_of(each, step).flatten() for each in shared])
 
     def clear(self, step: int, indices: Collection[int], mask: torch.Tensor | None) -> None:
-        """Drops the mean and the errors of the parameters that have these indices, or that the mask marks."""
+        """Zeroes the mean changes and compression errors of the parameters in `indices`, and of those set in `mask`."""
         # Adding a negative zero changes no bit.
         for parts in self._parts[step % FRAGMENTS] if indices else ():
             for i, mean, error in zip(parts.indices, parts.changes, parts.errors, strict=True):
@@ -76,12 +77,12 @@ class FragmentBuffers:
                 array.masked_fill_(elements, -0.0)
 
     def add_to_shared(self, step: int) -> None:
-        """Adds the mean, while the model has this rank's own weights."""
+        """Adds the mean changes to the ranks' shared weights. Call it while the model holds this rank's own weights."""
         for parts in self._parts[step % FRAGMENTS]:
             _add_(parts.spares, parts.changes)
 
     def set_own(self, step: int, errors: torch.Tensor) -> None:
-        """Gives the model the shared weights plus `errors`, which is either of the two arrays."""
+        """Sets this step's fragment of the model to the shared weights plus `errors`, which must be one of arrays()."""
         for parts in self._parts[step % FRAGMENTS]:
             own = self._in_model(parts, step)
             unsent = parts.errors if errors is self.arrays(step)[1] else parts.changes
@@ -103,7 +104,10 @@ def _split(flat: torch.Tensor, like: Tensors) -> Tensors:
 
 
 def _add_(weights: Tensors, changes: Tensors) -> None:
-    """Adds in float32, and rounds once. On a GPU, only a foreach copy takes two types in one kernel."""
+    """Adds `changes` to `weights` in float32, and rounds once.
+
+    16-bit GPU weights go through a float32 copy, since only a foreach copy handles two dtypes in one kernel.
+    """
     if weights[0].dtype == torch.float32 or not weights[0].is_cuda:
         torch._foreach_add_(weights, changes)
         return

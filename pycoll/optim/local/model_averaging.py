@@ -90,7 +90,7 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return [parameter for group in self.param_groups for parameter in group["params"]]
 
     def _reshard(self) -> None:
-        """Frees the root module's gathered parameters, which FSDP2 keeps after an evaluation even if shards change."""
+        """Frees the root module's gathered parameters, which FSDP2 keeps after an evaluation even if they go stale."""
         for module in self._sharded_modules:
             module.reshard()
 
@@ -126,7 +126,9 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, error_if_nonfinite: bool = False
     ) -> torch.Tensor:
-        """Like `torch.nn.utils.clip_grad_norm_`, on this rank's own gradients, or on its site's if they are sharded.
+        """Like `torch.nn.utils.clip_grad_norm_`, on this rank's own gradients.
+
+        If they are sharded, the norm covers all ranks that share this copy of the model.
 
         Returns:
             The norm before clipping: a scalar tensor.
@@ -141,8 +143,8 @@ class ModelAveragingOptimizer(OptimizerWrapper):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # type: ignore[override]
         """Steps the wrapped optimizer locally, then performs any communication that is due. Collective.
 
-        Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity leaves out the local
-        step, which counts all the same.
+        Returns what the wrapped optimizer returns. A rank whose GradScaler has found an infinity skips the local step,
+        but still counts it, so that all ranks communicate in the same steps.
         """
         if self._is_allocation_step():
             return self.optimizer.step()
@@ -179,8 +181,10 @@ class ModelAveragingOptimizer(OptimizerWrapper):
         return self._per_rank({**self.optimizer.state_dict(), "pycoll": own}, list(map(local, self._trained)))
 
     def _restore(self, state_dict: Any, load: Callable[[Any], None]) -> bool:
-        """Calls `load` with the state. Returns whether it has also restored this rank's parameters, as it does from
-        torch.distributed.checkpoint."""
+        """Calls `load` with the list of saved states, then restores this rank's parameters if they were saved too.
+
+        Returns whether they were, as they are in a state from torch.distributed.checkpoint.
+        """
         states = states_of(state_dict)
         values = states[0].get(PARAMETERS, []) if len(states) == 1 else []
         got, wanted = ([list(local(tensor).shape) for tensor in each] for each in (values, self._trained))

@@ -137,7 +137,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
             yield from ((self._names[id(parameter)], values) for parameter, values in fragment.shared_values())
 
     def _reconcile(self) -> None:
-        """Waits for the ranks' comparison of options, then equalizes the parameters that any rank reset. Collective."""
+        """Finishes the comparison of options, then equalizes parameters that any rank replaced or froze. Collective."""
         self._options.wait()
         may_differ = self._checksums.may_differ
         self._checksums.discard()
@@ -153,8 +153,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
     def _equalize(self, comm: Communicator) -> bool:
         """Compares the ranks' global parameters, and returns whether it has repaired rounding differences.
 
-        It does nothing if a script has replaced weights on some rank meanwhile, since these may differ until the next
-        comparison.
+        It does nothing if the script has meanwhile replaced or frozen weights on some rank, since the global parameters
+        may then differ until the next _reconcile().
         """
         if any(comm.allgather_object(any(resets.changed for resets in self._resets))):
             return False
@@ -199,11 +199,11 @@ class LocalOptimizer(ModelAveragingOptimizer):
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
-        """Temporarily gives the model the parameters that ranks agreed on last, to evaluate or save it. Do not step
-        there.
+        """Temporarily gives the model the parameters of the last synchronization, to evaluate or save it.
 
-        Unlike synchronize(), it sends nothing and does not change the course of training. It waits for fragments in
-        flight, and keeps a copy of this rank's own parameters meanwhile. The buffers are this rank's of that time.
+        Do not step inside the context. Unlike synchronize(), it sends nothing and does not change the course of
+        training. It waits for fragments in flight, and keeps a copy of this rank's own parameters meanwhile. The
+        model's buffers are those that this rank had at that synchronization.
         """
         wait_for_fragments(self)
         self._reshard()
@@ -251,15 +251,18 @@ class LocalOptimizer(ModelAveragingOptimizer):
         return self._state_with({**own, **shard, "fragments": [fragment.state_dict() for fragment in self._fragments]})
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Loads a state_dict(), a list of all ranks' or a full_state_dict(); load the model parameters yourself. The
-        last two may come from a different number of ranks: the mean of the residuals over ranks stays as it was. Raises
-        InvalidArgument if the fragments differ, or if the state is damaged, newer, or from a plain optimizer."""
+        """Loads a state_dict(), a list of all ranks' state_dicts, or a full_state_dict(). Load the model yourself.
+
+        A list or a full state may come from a different number of ranks: the mean of the residuals over ranks stays as
+        it was. Raises InvalidArgument if the fragments differ, or if the state is damaged, from a later release, or
+        from a plain optimizer.
+        """
         self._restored_parameters = self._restore(state_dict, self._load)
 
     def _load(self, state_dict: dict[str, Any]) -> None:
         caller, rank, ranks = type(self).__name__, self._comm.rank, self._comm.size
         states = self._states_of_own_shard(states_of(state_dict))
-        parts = [self._checked(state) for state in states]
+        parts = [self._validated_pycoll_entry(state) for state in states]
         for part in parts:
             by_number = enumerate(fragment["residual"] for fragment in part["fragments"])
             part["residuals"] = {str(i): residual for i, residual in by_number if residual is not None}
@@ -284,7 +287,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
             raise InvalidArgument(f"{type(self).__name__}: the state is of {got}, wanted {wanted}")
         return [state for state, shard in zip(states, shards, strict=True) if shard == self._position]
 
-    def _checked(self, state: dict[str, Any]) -> dict[str, Any]:
+    def _validated_pycoll_entry(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns a copy of one rank's entry "pycoll". Raises InvalidArgument unless the whole state can be loaded."""
         whole = entries_of(state, self._comm.rank)
         check_torch_state(whole)

@@ -1,7 +1,8 @@
-"""Restarts a parameter's synchronization from the value that the script has given it, or has frozen it at.
+"""Restarts a parameter's synchronization from its current value when the script replaces or freezes it.
 
-A rank resets its own global parameters at once, so that its next pseudo-gradient is progress alone. It tells the others
-in the round's comparison of options. Only then do ranks compare hashes, and average the parameters that differ.
+A rank resets its own copy of the global parameters at once, so that its next pseudo-gradient holds only training
+progress. It tells the other ranks by a flag in the all-reduce that compares optimizer options. Only then do ranks
+compare hashes, and average the parameters that differ.
 """
 
 import hashlib
@@ -23,8 +24,10 @@ _WARN_AFTER_AVERAGES = 5  # So many uncompressed averages cause a warning.
 class Resets:
     """Resets one fragment's global parameters when the script replaces or freezes the model's parameters.
 
-    Parameters are identified by their index in `flat`. shared: the global parameters. outer_optimizer: the optimizer
-    that steps them.
+    flat: the fragment's parameters, which are identified by their index in it.
+    shared: the global (last synchronized) parameters, as a flat tensor.
+    outer_optimizer: the optimizer that steps `shared`.
+    round_length: the number of steps between synchronizations.
     """
 
     def __init__(
@@ -35,7 +38,12 @@ class Resets:
         residual: torch.Tensor | None,
         round_length: int,
     ) -> None:
-        self._flat, self._shared, self._outer_optimizer, self._residual = flat, shared, outer_optimizer, residual
+        self._flat, self._global_parameters, self._outer_optimizer, self._residual = (
+            flat,
+            shared,
+            outer_optimizer,
+            residual,
+        )
         self.watch = EditWatch(flat, shared, round_length)
         self.replaced: set[int] = set()  # These got new values since the last reconcile().
         self.changed: set[int] = set()  # These were replaced, frozen or unfrozen since then.
@@ -44,7 +52,7 @@ class Resets:
         self.pinned: set[int] = set()  # These are frozen, and no other rank is known to train them.
         self.stale: set[int] = set()  # For these, the mean in flight belongs to former values.
         self.is_due = False  # Some rank has announced a change.
-        self._in_flight, self._averages = False, 0
+        self._in_flight, self._uncompressed_average_count = False, 0
 
     def follow_edits(self, *, is_step: bool, is_idle: bool = False) -> None:
         """Resets the global value of each parameter that the script has replaced.
@@ -68,29 +76,32 @@ class Resets:
             self.frozen = frozen
 
     def on_launch(self) -> None:
-        """Records that the all-reduce has started, and now owns the residual."""
+        """Records that the pseudo-gradient's all-reduce has started. It owns the residual until on_arrival()."""
         self._in_flight, self.deferred = True, set()
         # Other ranks may still train the former values, whose mean must not move new values that are unchanged.
         if self.replaced:
-            shared, own = self._flat.split(self._shared), self._flat.tensors()
+            shared, own = self._flat.split(self._global_parameters), self._flat.tensors()
             self.stale = {i for i in self.replaced if torch.equal(own[i], shared[i].to(own[i]))}
 
     def on_arrival(self, mean: torch.Tensor) -> set[int]:
-        """Returns the parameters that this mean pseudo-gradient must not move, and clears their parts of it."""
+        """Zeroes the mean pseudo-gradient and the residual of parameters that must not move, and returns their indices.
+
+        These are the parameters that are frozen, or whose mean was computed for values that have been replaced.
+        """
         held = self.pinned | self.stale
         self._in_flight, self.stale = False, set()
         self._zero([mean, self._residual], held)
         return held
 
     def reconcile(self, comm: Communicator) -> None:
-        """Makes the global parameters equal again. Collective.
+        """Makes the global parameters equal on all ranks again, after some were replaced or frozen. Collective.
 
         A parameter gets the mean over the ranks that have replaced it, or over all ranks if none has.
         """
         every = comm.allgather_object((sorted(self.changed), sorted(self.replaced), sorted(self.frozen)))
         changed, replaced, frozen = ([set(each) for each in column] for column in zip(*every, strict=True))
         indices, self.pinned = sorted(set.union(*changed)), set.intersection(*frozen)
-        parts = [self._flat.split(array) for array in (self._shared, *self._outer_optimizer_state())]
+        parts = [self._flat.split(array) for array in (self._global_parameters, *self._outer_optimizer_state())]
         hashes = comm.allgather_object([(i in self.stale, [_hash(each[i]) for each in parts]) for i in indices])
         unequal = [i for n, i in enumerate(indices) if any(each[n] != hashes[0][n] for each in hashes)]
         if unequal:
@@ -98,10 +109,13 @@ class Resets:
         self.changed, self.replaced, self.is_due = set(), set(), False
 
     def _average(self, comm: Communicator, indices: list[int], foreign: set[int]) -> None:
-        """Averages these global parameters, uncompressed. foreign: those that only other ranks have replaced."""
-        shared, own = self._flat.split(self._shared), self._flat.tensors()
+        """Averages the global parameters with these indices over ranks, uncompressed.
+
+        foreign: the indices that only other ranks have replaced. This rank's values do not count in their mean.
+        """
+        shared, own = self._flat.split(self._global_parameters), self._flat.tensors()
         # The weights travel with the values, so that the mean is right even if a rank is lost meanwhile.
-        weights = self._shared.new_tensor([i not in foreign for i in indices])
+        weights = self._global_parameters.new_tensor([i not in foreign for i in indices])
         sums = torch.cat([*(shared[i].flatten() for i in indices), weights])
         *parts, weights = sums.split([*(shared[i].numel() for i in indices), len(indices)])
         for i, part in zip(indices, parts, strict=True):
@@ -117,8 +131,8 @@ class Resets:
                     own[i].sub_(shared[i].to(own[i])).add_(mean.to(own[i]))
                 shared[i].copy_(mean)
         self._clear_history(indices)
-        self._averages += 1
-        if self._averages == _WARN_AFTER_AVERAGES and comm.rank == 0:
+        self._uncompressed_average_count += 1
+        if self._uncompressed_average_count == _WARN_AFTER_AVERAGES and comm.rank == 0:
             log.warning(
                 "parameters were replaced or frozen in %d rounds, and each time averaged without the codec and the "
                 "outer optimizer (see docs/systems/local-sgd.md)",
@@ -126,7 +140,7 @@ class Resets:
             )
 
     def _reset(self, indices: set[int]) -> None:
-        self._flat.read_into(self._shared, indices)
+        self._flat.read_into(self._global_parameters, indices)
         self._clear_history(indices)
         self.changed |= indices
 
@@ -137,8 +151,10 @@ class Resets:
             self.stale.update(indices)
 
     def _outer_optimizer_state(self) -> list[torch.Tensor]:
-        state = self._outer_optimizer.state.get(self._shared, {})
-        return [each for each in state.values() if torch.is_tensor(each) and each.shape == self._shared.shape]
+        state = self._outer_optimizer.state.get(self._global_parameters, {})
+        return [
+            each for each in state.values() if torch.is_tensor(each) and each.shape == self._global_parameters.shape
+        ]
 
     def _zero(self, arrays: list[torch.Tensor | None], indices: Collection[int]) -> None:
         for parts in (self._flat.split(array) for array in arrays if indices and array is not None):
@@ -146,7 +162,7 @@ class Resets:
                 parts[i].zero_()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's state."""
+        """Returns this rank's record of replaced and frozen parameters, with the state of its EditWatch."""
         return {
             **{key: sorted(getattr(self, key)) for key in _SAVED_SETS},
             "is_due": self.is_due,

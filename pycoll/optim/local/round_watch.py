@@ -1,4 +1,4 @@
-"""The one small all-reduce of a round, which compares options and announces resets."""
+"""The small all-reduce, once per synchronization, that compares optimizer options and reports edited parameters."""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,7 +13,10 @@ from .resets import Resets
 
 
 class RoundWatch(OptionWatch):
-    """Appends a flag for each fragment to the comparison of options, so that resets need no round trip of their own."""
+    """An OptionWatch that also tells all ranks in which fragments some rank has replaced or frozen parameters.
+
+    It appends one flag per fragment to the comparison of options, which saves a round trip.
+    """
 
     def __init__(
         self,
@@ -30,12 +33,15 @@ class RoundWatch(OptionWatch):
         return [bool(each.changed) for each in self._resets]
 
     def wait(self) -> None:
-        """Marks the resets that are due, and finishes the comparison of options."""
+        """Calls receive_flags(), and finishes the comparison of optimizer options."""
         self.receive_flags()
         super().wait()
 
     def receive_flags(self) -> None:
-        """Marks the resets that are due. Errors are left to wait(), so that a state can be saved after a failure."""
+        """Waits for the all-reduce, and sets Resets.is_due for each fragment that any rank has flagged.
+
+        Errors are left for wait() to raise, so that a checkpoint can be saved after a failure.
+        """
         flags, self._flags = self._flags, self._flags[:0]
         if len(flags):
             with suppress(Error):

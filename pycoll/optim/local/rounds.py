@@ -10,10 +10,12 @@ from ...errors import InvalidArgument
 
 @dataclass(frozen=True)
 class Rounds:
-    """The schedule and the compression of a local-step optimizer's synchronizations. DiLoCo and SparseLoCo say what
-    each field means.
+    """The schedule and the compression of a local-step optimizer's synchronizations.
 
-    keeps_progress: without an alpha, a rank adds its steps during the delay to the global parameters.
+    DiLoCo and SparseLoCo document the fields, as their arguments of the same names.
+
+    keeps_progress: if `alpha` is None, a rank's parameters after a synchronization are the global ones plus its own
+        steps during the `delay`.
     """
 
     sync_every: int

@@ -1,7 +1,8 @@
-"""Parameters that are DTensors: they are sharded inside a site, and each shard is averaged between sites.
+"""Support for DTensor parameters, which are sharded inside a site and averaged, shard by shard, between sites.
 
-All optimizer state is sharded as the parameters are. Shards may be uneven, and unsharded parameters stay equal inside a
-site. An optimizer that is given no mesh finds the ranks with the same shards itself.
+A site is a group of ranks that together hold one copy of the model. All optimizer state is sharded as the parameters
+are. Shards may be uneven, and unsharded parameters stay equal inside a site. An optimizer that is given no mesh finds
+the ranks with the same shards itself.
 """
 
 import sys
@@ -28,12 +29,15 @@ def is_mesh(value: Any) -> bool:
 
 
 def local(tensor: Any) -> torch.Tensor:
-    """Returns this rank's elements, in the tensor's own memory."""
+    """Returns a DTensor's local shard, or a plain tensor itself, detached and without a copy."""
     return getattr(tensor, "_local_tensor", tensor).detach()
 
 
 def overwrite(tensor: Any, values: torch.Tensor) -> None:
-    """Copies into this rank's elements, so that autograd sees it. A DTensor has a version counter of its own."""
+    """Copies `values` into a tensor, or into a DTensor's local shard, so that autograd sees the write.
+
+    A DTensor's version counter is separate from its shard's, so it is incremented too.
+    """
     local(tensor).copy_(values)
     if is_dtensor(tensor):
         raise_version(tensor)
@@ -61,7 +65,10 @@ def communicator_of(mesh: Any) -> Communicator:
 
 
 def same_shards(caller: str, comm: Communicator, own: str) -> Communicator:
-    """Returns a new communicator of those ranks of `comm` whose position() is `own`. Collective."""
+    """Returns a new communicator of the ranks of `comm` that hold the same shards as this rank. Collective.
+
+    own: this rank's position().
+    """
     if not own or comm.size == 1:
         return comm.dup()
     positions = comm.allgather_object(own)
@@ -80,8 +87,8 @@ def same_shards(caller: str, comm: Communicator, own: str) -> Communicator:
 def by_replication(parameters: Sequence[Any]) -> list[list[torch.Tensor]]:
     """Groups parameters by the mesh dimensions that shard them, and omits groups whose shards are all empty.
 
-    A codec treats neighbouring elements together. Beside different shards, the copies of a replicated parameter would
-    be encoded differently, and drift apart inside a site.
+    A codec encodes neighbouring elements together. If a replicated parameter shared a buffer with sharded ones, each
+    rank would encode its copy differently, and the copies would drift apart.
     """
     groups: dict[object, list[torch.Tensor]] = {}
     for parameter in parameters:
@@ -91,7 +98,7 @@ def by_replication(parameters: Sequence[Any]) -> list[list[torch.Tensor]]:
 
 
 def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
-    """Moves loaded state to the parameters' meshes, since another site's DTensors name that site's ranks."""
+    """Puts loaded DTensor state on its parameter's mesh, since state from another model replica names other ranks."""
     for parameter, state in optimizer.state.items():
         if mesh := getattr(parameter, "device_mesh", None):
             for key, value in state.items():
@@ -103,7 +110,7 @@ def move_state_to_own_mesh(optimizer: torch.optim.Optimizer) -> None:
 def clip_sharded_(
     parameters: Sequence[Any], max_norm: float, norm_type: float, error_if_nonfinite: bool
 ) -> torch.Tensor:
-    """Clips by the norm over the whole site. Unlike torch's function, it takes plain tensors beside DTensors."""
+    """Clips gradients by their norm over all shards. Unlike torch's function, it also takes non-DTensors."""
     by_mesh: dict[object, list[Any]] = {}
     for parameter in parameters:
         by_mesh.setdefault(getattr(parameter, "device_mesh", None), []).append(parameter)

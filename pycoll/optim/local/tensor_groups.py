@@ -10,7 +10,11 @@ from ..checks.samples import SAMPLE_SIZE
 
 
 class Segments:
-    """Consecutive parts of a flat array. indices, counts: each part's parameter, and its number of elements."""
+    """Maps parameters to consecutive parts of a flat array.
+
+    indices: the index of each part's parameter.
+    counts: each part's number of elements.
+    """
 
     def __init__(self, indices: Sequence[int], counts: Sequence[int], device: torch.device) -> None:
         *starts, self._count = itertools.accumulate(counts, initial=0)
@@ -19,14 +23,20 @@ class Segments:
         self._starts = torch.tensor([starts[part] for part in used], dtype=torch.int64, device=device)
 
     def spread(self, mask: torch.Tensor) -> torch.Tensor:
-        """Turns a mask over parameters into one over elements. repeat_interleave would take 8 bytes for each."""
+        """Expands a mask with one flag per parameter to a mask with one flag per element of the flat array.
+
+        It avoids repeat_interleave, which would take 8 bytes per element.
+        """
         marks = mask.index_select(0, self._indices).to(torch.int8)
         edges = marks.new_zeros(self._count).index_copy_(0, self._starts, marks.diff(prepend=marks.new_zeros(1)))
         return edges.cumsum_(0).view(torch.bool)
 
 
 class TensorGroup:
-    """Zeroed tensors in one flat array, with the shapes and strides of the parameters that have these indices."""
+    """Zeroed tensors that are views of one flat array, with the shapes and strides of the tensors in `like`.
+
+    indices: the index of the parameter that each tensor belongs to.
+    """
 
     def __init__(self, indices: list[int], like: Sequence[torch.Tensor]) -> None:
         counts = [each.numel() for each in like]
@@ -39,9 +49,10 @@ class TensorGroup:
 
 
 def groups_of(tensors: Sequence[torch.Tensor], first: int) -> list[TensorGroup]:
-    """Returns a TensorGroup for each dtype and memory layout. first: the index of the first tensor.
+    """Returns a TensorGroup for each dtype and memory layout in `tensors`. first: the parameter index of tensors[0].
 
-    A foreach operation takes a kernel for each tensor unless all have one type, and the strides of their operands.
+    A foreach operation launches one kernel per tensor unless all tensors have one dtype, and matching operands have the
+    same strides.
     """
     kinds: dict[object, list[int]] = {}
     for i, tensor in enumerate(tensors):
@@ -50,27 +61,28 @@ def groups_of(tensors: Sequence[torch.Tensor], first: int) -> list[TensorGroup]:
 
 
 class Sampler:
-    """Reads evenly spaced elements of tensors that are shaped like those of the groups, through strided views."""
+    """Samples evenly spaced elements of tensors that have the shapes of `like`, through strided views."""
 
     def __init__(self, like: Sequence[torch.Tensor], groups: Sequence[TensorGroup]) -> None:
-        self._like, self._groups = list(like), [group.indices for group in groups]
+        self._template_tensors, self._groups = list(like), [group.indices for group in groups]
         self._strides = [_stride_of(each.numel()) for each in like]
         self._counts = [math.ceil(each.numel() / stride) for each, stride in zip(like, self._strides, strict=True)]
         places, start = torch.zeros(len(like), SAMPLE_SIZE, dtype=torch.int64), 1  # A zero pads the short rows.
         for i in itertools.chain(*self._groups):
             places[i, : self._counts[i]] = torch.arange(start, start + self._counts[i])
             start += self._counts[i]
-        self._places = places.to(like[0].device) if like else places
-        self._zero = self._places.new_zeros(1, dtype=torch.float32)
+        self._gather_indices = places.to(like[0].device) if like else places
+        self._zero = self._gather_indices.new_zeros(1, dtype=torch.float32)
 
     def sample(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
         """Returns one float32 row of sampled elements for each tensor."""
         parts = [torch.cat([self._view(i, tensors[i]) for i in indices]).float() for indices in self._groups]
-        return torch.cat([self._zero, *parts]).take(self._places)
+        return torch.cat([self._zero, *parts]).take(self._gather_indices)
 
     def _view(self, i: int, tensor: torch.Tensor) -> torch.Tensor:
-        if tensor.stride() != self._like[i].stride():  # It has gaps, or the script has changed its memory format.
-            tensor = torch.empty_like(self._like[i]).copy_(tensor)
+        # It has gaps, or the script has changed its memory format.
+        if tensor.stride() != self._template_tensors[i].stride():
+            tensor = torch.empty_like(self._template_tensors[i]).copy_(tensor)
         return tensor.as_strided((self._counts[i],), (self._strides[i],))
 
 

@@ -9,7 +9,7 @@ from ..buckets.base import recast_error
 from .tensor_groups import Sampler, TensorGroup, groups_of
 
 # A swap takes so many elements at a time. On the CPU they stay in the cache, and on a GPU they bound the memory.
-_CHUNK, _GPU_CHUNK = 1 << 15, 1 << 25
+_CPU_CHUNK, _GPU_CHUNK = 1 << 15, 1 << 25
 # An edit by more than this share of a parameter's norm is a load, unlike a clamp or a normalization.
 _LOAD_THRESHOLD = 0.1
 
@@ -17,10 +17,10 @@ Tensors = list[torch.Tensor]
 
 
 class TwoWeights:
-    """Swaps a model between the shared weights and this rank's own, which are the shared ones plus its residuals.
+    """Swaps a model between the weights that all ranks share and this rank's own, which add its residuals to them.
 
-    One spare tensor for each parameter holds the residual while the model has the shared weights, and the shared
-    weights while the model has its own.
+    Each parameter has one spare tensor. It holds the residual while the model has the shared weights, and the shared
+    weights while the model has this rank's own.
 
     Values are swapped, not pointers, because cuDNN, CUDA graphs and some optimizers keep a parameter's address.
     """
@@ -35,7 +35,7 @@ class TwoWeights:
         self._versions: list[int] = []
 
     def add(self, named: Sequence[Named]) -> None:
-        """Adds parameters, while the model has the shared weights."""
+        """Adds parameters. Call it while the model holds the shared weights, not this rank's own."""
         groups = groups_of([parameter.data for _, parameter in named], first=len(self.named))
         spares = {i: spare for group in groups for i, spare in zip(group.indices, group.tensors, strict=True)}
         self.named += named
@@ -49,7 +49,7 @@ class TwoWeights:
         return [parameter.data for _, parameter in self.named]
 
     def forget_sample(self) -> None:
-        """Skips the next check for loaded weights, because weights and residuals both come from a checkpoint."""
+        """Makes the next drop_loaded() keep all residuals, since they come from the same checkpoint as the weights."""
         self._sample = None
 
     def drop_loaded(self) -> set[int] | torch.Tensor:
@@ -77,14 +77,14 @@ class TwoWeights:
         return loaded
 
     def use_own(self) -> None:
-        """Gives the model this rank's weights."""
+        """Puts this rank's own weights, which are the shared weights plus its residuals, into the model."""
         self._swap(self.weights(), self.spares, sign=1)
         self.is_own, self._versions = True, [parameter._version for _, parameter in self.named]
 
     def take_loaded(self) -> set[int]:
-        """Adopts weights that the script has loaded as the shared weights, while the model holds this rank's own.
+        """Makes weights that the script has loaded since use_own() the new shared weights, and returns their indices.
 
-        Call it before a step or use_shared(). Returns the indices of the loaded parameters.
+        Call it before a step or use_shared().
         """
         written = [i for i, (_, p) in enumerate(self.named) if p._version != self._versions[i]]
         if not written:
@@ -109,7 +109,7 @@ class TwoWeights:
     def _swap(self, shared: Tensors, other: Tensors, sign: int) -> None:
         """Sets `shared, other = other + sign * shared, shared`, in place and in batches of bounded size."""
         for group in self.groups:
-            size = _GPU_CHUNK if group.flat.is_cuda else _CHUNK * torch.get_num_threads()
+            size = _GPU_CHUNK if group.flat.is_cuda else _CPU_CHUNK * torch.get_num_threads()
             batch: list[tuple[torch.Tensor, torch.Tensor]] = []
             count = 0
             for i in group.indices:

@@ -42,9 +42,12 @@ _MIN_ROW_LENGTH, _MIN_ROW_ENTRIES = 32, 3  # In a shorter or emptier row, all si
 
 
 class _Gains(NamedTuple):
-    """The gains of an outer step.
+    """The factors by which SparseLoCo scales the mean pseudo-gradient before the outer step.
 
-    mean, orthogonal: fractions of `orthogonal_gain`. decay_steps: the steps in which the residual shrinks by `decay`.
+    mean: the factor of a matrix itself, as a fraction of `orthogonal_gain`.
+    orthogonal: the factor of its orthogonalized copy, as a fraction of `orthogonal_gain`.
+    vectors: the factor of parameters that are not matrices.
+    decay_steps: the number of steps in which the residual shrinks by `decay`.
     """
 
     mean: float
@@ -54,10 +57,11 @@ class _Gains(NamedTuple):
 
 
 class UpdateRule:
-    """Scales and orthogonalizes the mean pseudo-gradient. inner: the wrapped optimizer.
+    """Scales and orthogonalizes the mean pseudo-gradient before the outer optimizer's step.
 
-    ranks: the number at the start of the run. It is saved and never updated, because all ranks must use the same one,
-    and they learn of a membership change at different times.
+    inner: the wrapped optimizer.
+    ranks: the number of ranks at the start of the run. It is saved and never updated, because all ranks must use the
+        same number, and they learn of a membership change at different times.
     """
 
     def __init__(self, rounds: Rounds, inner: torch.optim.Optimizer, ranks: int) -> None:
@@ -66,27 +70,28 @@ class UpdateRule:
 
     @property
     def fills_zeros(self) -> bool:
-        """Whether the update can be nonzero where the mean is zero."""
+        """Whether the outer update can be nonzero where the mean pseudo-gradient is zero, by orthogonalization."""
         return self._rounds.orthogonal_gain is not None
 
     @property
     def decay(self) -> float:
-        """The fraction of the residual that is left in the next round."""
+        """The factor by which the error feedback residual is multiplied at each synchronization."""
         if self._rounds.orthogonal_gain is None:
             return self._rounds.decay
         return self._rounds.decay ** min(1, self._rounds.sync_every / self._gains().decay_steps)
 
     def scale_(self, mean: torch.Tensor, shared: torch.Tensor, flat: Flat, unmasked: Collection[int]) -> None:
-        """Turns the mean pseudo-gradient of these global parameters into the outer optimizer's gradient.
+        """Turns the mean pseudo-gradient, in place, into the outer optimizer's gradient.
 
-        unmasked: the indices of the parameters whose zeros are known to be trained.
+        shared: the global parameters, as a flat tensor.
+        unmasked: the indices of the parameters whose zero weights are known to be trained, not pruned.
         """
         gain, gains = self._rounds.orthogonal_gain, self._gains()
         if gain is None:
             return
         batch_elements = max(1 << 20, flat.count // 32)
         for i, (part, weights) in enumerate(zip(flat.split(mean), flat.split(shared), strict=True)):
-            with _without_decay(part, weights) if part.numel() else nullcontext():
+            with _excluding_decay_only_lines(part, weights) if part.numel() else nullcontext():
                 if is_matrix(part):
                     with nullcontext() if i in unmasked else _keeping_zeros(part, weights):
                         add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
@@ -119,7 +124,10 @@ class UpdateRule:
 
 @contextmanager
 def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """Undoes the fill-in of orthogonalization for zero weights that no rank has moved, since they may be masked."""
+    """On exit, zeroes `change` wherever both it and `weights` were zero on entry.
+
+    Orthogonalization fills in such elements, but they may be pruned weights, which must stay zero.
+    """
     is_masked = None if weights.count_nonzero() == weights.numel() else weights.logical_or(change).logical_not_()
     yield
     if is_masked is not None:
@@ -127,10 +135,11 @@ def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None
 
 
 @contextmanager
-def _without_decay(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """Temporarily zeroes the rows and columns of a pseudo-gradient that hold only weight decay: they get no gain.
+def _excluding_decay_only_lines(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
+    """Temporarily zeroes the rows and columns of a pseudo-gradient that hold only weight decay, so they are not scaled.
 
-    An idle expert and the embedding of an unseen token are such rows: all their entries have their weights' signs.
+    They are recognized by all their nonzero entries having their weights' signs. Examples are an idle expert and the
+    embedding of an unseen token.
     """
     matrix, weights = (each.view(len(change) if is_matrix(change) else 1, -1) for each in (change, weights))
     is_entry = matrix != 0

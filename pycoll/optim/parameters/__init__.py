@@ -14,7 +14,7 @@ DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.com
 
 
 def check_optimizer(optimizer: Any, wrapper: type) -> None:
-    """Raises InvalidArgument for what cannot be wrapped."""
+    """Raises InvalidArgument if `optimizer` is no torch optimizer, is SparseAdam, or is a `wrapper` already."""
     if not isinstance(optimizer, torch.optim.Optimizer):
         raise InvalidArgument(f"optimizer must be a torch.optim.Optimizer, got {type(optimizer).__name__}")
     if isinstance(optimizer, wrapper):
@@ -24,7 +24,10 @@ def check_optimizer(optimizer: Any, wrapper: type) -> None:
 
 
 def check_parameters(named: list[Named], owners: Mapping[int, Callable[[], object]]) -> None:
-    """Raises InvalidArgument for a parameter that cannot be averaged, or whose id is in `owners` already."""
+    """Raises InvalidArgument for a parameter that cannot be averaged, or that another pycoll optimizer owns.
+
+    owners: a weak reference to the owning optimizer, by parameter id.
+    """
     for name, parameter in named:
         if parameter.device.type not in ("cpu", "cuda"):
             raise InvalidArgument(f"parameter '{name}' is on {parameter.device}, wanted the CPU or a CUDA device")
@@ -60,9 +63,9 @@ def check_all_known(caller: str, rank: int, optimizer: torch.optim.Optimizer, kn
 
 
 def check_none_added(caller: str, rank: int, optimizer: torch.optim.Optimizer, known: set[int], groups: int) -> None:
-    """Raises InvalidArgument for a group beyond the first `groups`, and for parameters as check_all_known() does.
+    """Raises InvalidArgument if the optimizer has more than `groups` parameter groups, or check_all_known() fails.
 
-    It serves wrappers that step shards or copies of the parameters.
+    It is for wrappers that step shards or copies of the parameters, and so cannot step a group that is added directly.
     """
     if len(optimizer.param_groups) > groups:
         raise InvalidArgument(
@@ -73,7 +76,7 @@ def check_none_added(caller: str, rank: int, optimizer: torch.optim.Optimizer, k
 
 
 def check_no_momentum(optimizer: torch.optim.Optimizer) -> None:
-    """Raises InvalidArgument if momentum would be counted twice."""
+    """Raises InvalidArgument if the optimizer has momentum. Call it if the Compression applies momentum already."""
     for g, group in enumerate(optimizer.param_groups):
         if group.get("momentum"):
             raise InvalidArgument(

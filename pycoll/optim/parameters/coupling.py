@@ -12,7 +12,7 @@ from ...runtime.monitor.torch_hooks import uncounted
 
 optim = torch.optim
 # These update an element from its own value, gradient and state alone. A subclass might not.
-_ELEMENTWISE = {
+_ELEMENTWISE_OPTIMIZERS = {
     *(optim.SGD, optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.Adamax, optim.SparseAdam),
     *(optim.Adagrad, optim.Adadelta, optim.RMSprop, optim.Rprop, optim.ASGD),
 }
@@ -26,14 +26,16 @@ Part = Callable[[int, torch.Tensor], "torch.Tensor | None"]
 
 def is_elementwise(optimizer: torch.optim.Optimizer) -> bool:
     """Returns whether the optimizer is one of torch's elementwise ones, whose parameters may be cut anywhere."""
-    return type(optimizer) in _ELEMENTWISE
+    return type(optimizer) in _ELEMENTWISE_OPTIMIZERS
 
 
 def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, if_unknown: str | None = "") -> None:
-    """Raises InvalidArgument if the step of one parameter depends on the others.
+    """Raises InvalidArgument if the optimizer's update of one parameter depends on other parameters.
 
-    remedy: advice for the error message. if_unknown: text appended to it if a trial run is inconclusive, or None to
-    accept the optimizer in that case.
+    An unknown optimizer is tested by a trial run on small tensors.
+
+    remedy: advice for the error message.
+    if_unknown: text appended to `remedy` if the trial is inconclusive, or None to accept the optimizer in that case.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if is_elementwise(optimizer):
@@ -44,7 +46,7 @@ def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, 
         cause = "estimates one step size from all parameters"
     elif any(group.get("max_grad_norm") for group in groups):
         cause = "clips by the norm of all gradients (max_grad_norm)"
-    elif isinstance(whole := _reference_trial(optimizer), str):
+    elif isinstance(whole := _run_reference_trial(optimizer), str):
         if if_unknown is None:
             return
         cause, remedy = f"{whole}, so its step of a parameter may depend on the others", remedy + if_unknown
@@ -56,9 +58,9 @@ def check_separable(caller: str, optimizer: torch.optim.Optimizer, remedy: str, 
 
 
 def check_elementwise(caller: str, optimizer: torch.optim.Optimizer) -> None:
-    """Raises InvalidArgument if a trial shows that the step of one element depends on the others of its parameter."""
+    """Raises InvalidArgument if a trial run shows that an element's update depends on the rest of its parameter."""
     halves: list[Part] = [lambda _, x: x.flatten().chunk(2)[0], lambda _, x: x.flatten().chunk(2)[-1]]
-    if is_elementwise(optimizer) or isinstance(whole := _reference_trial(optimizer), str):
+    if is_elementwise(optimizer) or isinstance(whole := _run_reference_trial(optimizer), str):
         return
     if _differs_when_split(optimizer, whole, halves):
         raise InvalidArgument(
@@ -67,7 +69,10 @@ def check_elementwise(caller: str, optimizer: torch.optim.Optimizer) -> None:
 
 
 def rebuild(optimizer: torch.optim.Optimizer, groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
-    """Returns an optimizer like this one over other groups, with no state. Raises what its constructor raises."""
+    """Returns a new optimizer with the class and options of `optimizer`, for the parameter groups `groups`.
+
+    It has no state. Errors of the class's constructor propagate.
+    """
     kind = type(optimizer)
     attributes = {name: value for name, value in vars(optimizer).items() if _is_plain(value)}
     known = attributes | optimizer.defaults
@@ -91,20 +96,23 @@ def _is_plain(value: Any) -> bool:
     return value is None or isinstance(value, (int, float, str))
 
 
-def _reference_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
-    """Returns the result of a trial with all tensors, or a text that says why there is none to compare with."""
+def _run_reference_trial(optimizer: torch.optim.Optimizer) -> list[torch.Tensor] | str:
+    """Returns how a trial run without any split changes the test tensors, as a reference for split runs.
+
+    If the run fails or is not reproducible, returns a text that says so.
+    """
     try:
-        first, second = (_trial(optimizer, lambda _, x: x) for _ in range(2))
+        first, second = (_run_trial(optimizer, lambda _, x: x) for _ in range(2))
     except Exception as error:
         return f"fails in a trial on small tensors ({error!r})"
     return first if _are_close(second, first) else "ends each trial otherwise, as with random numbers"
 
 
 def _differs_when_split(optimizer: torch.optim.Optimizer, whole: list[torch.Tensor], parts: list[Part]) -> bool:
-    """Returns whether a trial's result differs from `whole` if each part has an optimizer of its own."""
+    """Returns whether separate optimizers, one for each of `parts`, fail to reproduce the unsplit result `whole`."""
     try:
         return not all(
-            _are_close(_trial(optimizer, part), [part(*each) for each in enumerate(whole)]) for part in parts
+            _are_close(_run_trial(optimizer, part), [part(*each) for each in enumerate(whole)]) for part in parts
         )
     except Exception:  # The optimizer runs only with all tensors.
         return True
@@ -118,10 +126,12 @@ def _are_close(got: list[torch.Tensor], wanted: list[Any]) -> bool:
     )
 
 
-def _trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
+def _run_trial(optimizer: torch.optim.Optimizer, part: Part) -> list[torch.Tensor]:
     """Runs a copy of the optimizer on small test tensors, and returns how they changed.
 
-    The gradients are random, and of very different magnitudes. part: selects what is stepped of each tensor.
+    The gradients are random, and of very different magnitudes.
+
+    part: given a tensor's index and the tensor, returns the part of it to optimize, or None to leave it out.
     """
     generator = torch.Generator().manual_seed(0)
 

@@ -1,9 +1,9 @@
-"""Makes torch's functions that read gradients between backward() and step() wait for the averages.
+"""Makes torch's functions that read gradients between backward() and step() wait until the gradients are averaged.
 
 DistributedDataParallel waits at the end of backward(). An optimizer cannot: a rank that lacks a gradient learns only in
 step() that none will come, and the program may have other collectives before that. So clip_grad_norm_,
-clip_grad_value_ and GradScaler.unscale_ first tell the optimizers of their parameters. For other parameters they do
-what they always did.
+clip_grad_value_ and GradScaler.unscale_ are patched to first notify the pycoll optimizers that own their parameters.
+For other parameters they are unchanged.
 """
 
 from collections.abc import Callable

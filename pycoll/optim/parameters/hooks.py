@@ -17,7 +17,10 @@ class Delay(Protocol):
     """A strategy that averages an optimizer's gradients during its next step."""
 
     def clip_later(self, strategies: Sequence[Any], parameters: list[torch.Tensor], clip: Clip, /) -> Any:
-        """Handles a call to a torch clipping function for the gradients of the delayed `strategies`. Collective."""
+        """Handles a call of a torch clipping function on parameters of optimizers with delay=1. Collective.
+
+        strategies: the Delay of each of those optimizers.
+        """
 
 
 class Owner(Protocol):
@@ -27,7 +30,7 @@ class Owner(Protocol):
     _hooks: GradientHooks
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
-        """Makes the gradients of at least these parameters final for the step. Collective."""
+        """Ensures that at least these parameters have the gradients that the step will use. Collective."""
 
     def _before_unscaling(self) -> None:
         """Ensures that the GradScaler makes the same overflow decision on all ranks. Collective."""
@@ -46,7 +49,10 @@ def patch_torch() -> None:
 
 
 class Stamps:
-    """Recognizes gradients that have been neither replaced nor changed in place. It does not keep them alive."""
+    """Remembers gradient tensors and their version counters, so that match() can tell whether they are unchanged.
+
+    It does not keep the tensors alive.
+    """
 
     def __init__(self, gradients: list[torch.Tensor]) -> None:
         self._references = list(map(weakref.ref, gradients))
@@ -64,16 +70,16 @@ class Stamps:
 class GradientHooks:
     """The gradient hooks of one optimizer's parameters.
 
-    It holds neither the optimizer nor the parameters, which must not keep themselves alive through their hooks.
+    It has no strong reference to the optimizer or the parameters, which their hooks would otherwise keep alive.
 
-    on_gradient: called with the owner and a parameter when a backward pass has added to that one's gradient.
+    on_gradient: called with `owner` and a parameter when a backward pass has added to the parameter's gradient.
     """
 
     def __init__(self, owner: Owner, on_gradient: Callable[[Any, torch.Tensor], None] | None = None) -> None:
         self._owner = weakref.ref(owner)
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
-        self._spent = Stamps([])
+        self._last_step_stamps = Stamps([])
         self.delay: Delay | None = None  # It clips the owner's means when they come.
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
@@ -84,24 +90,27 @@ class GradientHooks:
                 owners[id(parameter)] = self._owner
 
     def remove(self) -> None:
-        """Releases all parameters."""
+        """Removes all hooks, so that another optimizer may own the parameters."""
         for parameter_id, handle in self._handles.items():
             if handle:
                 handle.remove()
             if owners.get(parameter_id) is self._owner:
                 del owners[parameter_id]
-        self._handles, self._spent, self.delay = {}, Stamps([]), None
+        self._handles, self._last_step_stamps, self.delay = {}, Stamps([]), None
 
     def note_step(self) -> None:
         """Records that a step has used the present gradients."""
         if self._handles:
-            self._spent = Stamps(self._gradients())
+            self._last_step_stamps = Stamps(self._gradients())
 
     def are_spent(self) -> bool:
-        """Whether the gradients are still those that the last step used. A single rank may then ask for their norm."""
+        """Whether the gradients are still those that the last step used.
+
+        Reading their norm then needs no collective, so a single rank may do it.
+        """
         gradients = self._gradients()
         # Zeroing .data keeps the version.
-        return self._spent.match(gradients) and any(each.is_sparse or each.any() for each in gradients)
+        return self._last_step_stamps.match(gradients) and any(each.is_sparse or each.any() for each in gradients)
 
     def _gradients(self) -> list[torch.Tensor]:
         groups = owner.param_groups if (owner := self._owner()) is not None else []

@@ -11,7 +11,10 @@ from .hooks import owners
 
 
 class ParameterSet:
-    """An optimizer's parameters. named_parameters: their names, and further parameters that are only broadcast."""
+    """An optimizer's parameters with their names, divided into trained and frozen ones.
+
+    named_parameters: gives the names. Any of its parameters that the optimizer lacks are only broadcast.
+    """
 
     def __init__(self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Named] | None) -> None:
         self.optimizer = optimizer
@@ -23,7 +26,7 @@ class ParameterSet:
     def named(self, *, is_strict: bool = False) -> list[Named]:
         """Returns the optimizer's parameters in order, with their names.
 
-        is_strict: named_parameters must have them all, if it was given.
+        is_strict: raise InvalidArgument if named_parameters was given and lacks one of them.
         """
         names = {id(parameter): name for name, parameter in self._named_parameters}
         named: list[Named] = []
@@ -40,7 +43,7 @@ class ParameterSet:
         return named
 
     def facts(self, named: list[Named]) -> dict[str, str]:
-        """Returns what must be the same on all ranks.
+        """Returns each parameter's name, dtype, shape and group as text, which must be the same on all ranks.
 
         Raises InvalidArgument for a parameter that cannot be averaged.
         """
@@ -61,7 +64,7 @@ class ParameterSet:
         return trained
 
     def to_broadcast(self) -> list[torch.Tensor]:
-        """Returns the optimizer's parameters, followed by the other named ones."""
+        """Returns the optimizer's parameters, followed by those in named_parameters that the optimizer lacks."""
         own = [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
         ids = {id(parameter) for parameter in own}
         return own + [parameter for _, parameter in self._named_parameters if id(parameter) not in ids]

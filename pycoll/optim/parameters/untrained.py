@@ -18,8 +18,8 @@ IGNORED = "_ddp_params_and_buffers_to_ignore"
 class Entry:
     """A buffer or untrained parameter, identified by module and attribute name, since a script may reassign it.
 
-    trainable: the ids of parameters in the same layer that require a gradient, but were not given to the wrapper.
-    Another optimizer may train such a layer, on each rank alone.
+    trainable: the ids of parameters in the same layer that require a gradient, but were not given to the pycoll
+        optimizer. Another optimizer may train such a layer, on each rank alone.
     """
 
     name: str
@@ -34,12 +34,12 @@ class Entry:
 
     @property
     def is_shared(self) -> bool:
-        """Whether it is a buffer of the layers that the ranks train together."""
+        """Whether this is a buffer that should be equal on all ranks, since no other optimizer may train its layer."""
         return self.is_buffer and not self.trainable
 
     @property
     def is_running(self) -> bool:
-        """Whether it is a running statistic, such as BatchNorm's. No step both changes and reads one."""
+        """Whether this is a running statistic, such as BatchNorm's, which a step either updates or uses, never both."""
         return self.is_buffer and hasattr(self.module(), "track_running_stats")
 
     @property
@@ -51,7 +51,8 @@ class Entry:
 class Layer(NamedTuple):
     """A module that the ranks train together.
 
-    known: the names of the buffers that it had when it was found, and the names that are to be ignored.
+    known: the names of the buffers that it had when find_untrained() ran, and the names that DistributedDataParallel is
+        told to ignore. Any other buffer was registered later.
     """
 
     path: str
@@ -60,7 +61,7 @@ class Layer(NamedTuple):
 
 
 def late_buffers(layers: dict[str, Layer]) -> dict[str, Entry]:
-    """Returns the buffers that have been registered since the layers were found, for example in a forward pass."""
+    """Returns the buffers that the layers have registered since find_untrained(), for example in a forward pass."""
     return {
         key + attribute: Entry(_join(path, attribute), ref, attribute, True, frozenset())
         for key, (path, ref, known) in layers.items()
@@ -73,11 +74,12 @@ def late_buffers(layers: dict[str, Layer]) -> dict[str, Entry]:
 def find_untrained(
     trained: Sequence[torch.Tensor], given: Sequence[torch.Tensor]
 ) -> tuple[dict[str, Entry], dict[str, Layer]]:
-    """Returns the buffers and untrained parameters of the modules around the `given` parameters, and the layers among
-    these modules.
+    """Finds the model that holds the `given` parameters, and returns two dicts that describe it.
 
-    A key is the path from a given parameter to the entry. So it is the same on a rank that has a further module around
-    its model, as torch.compile makes one.
+    The first has its buffers and untrained parameters. The second has the modules that the ranks train together.
+
+    Each key is a path that starts at a given parameter, not at the model's root. So it is the same on a rank whose
+    model is wrapped in a further module, as by torch.compile.
     """
     numbers = {id(parameter): i for i, parameter in enumerate(given)}
     skipped = {id(each) for each in (*trained, *(each for each in given if each.requires_grad))}

@@ -22,7 +22,7 @@ LINE = 128
 
 @dataclass(frozen=True)
 class Layout:
-    """The layout of a flat array: each parameter's offset and each rank's count, in elements."""
+    """The layout of a flat bucket, in elements: each parameter's offset, and the size of each rank's chunk."""
 
     begins: list[int]
     counts: list[int]
@@ -46,7 +46,7 @@ def by_elements(parameters: Sequence[torch.Tensor], ranks: int, block: int = 1) 
 def by_parameters(parameters: Sequence[torch.Tensor], loads: list[int], block: int = 1) -> Layout:
     """Returns a layout of whole parameters, in which each, the largest first, goes to the least loaded rank.
 
-    loads: the ranks' bytes so far.
+    loads: the bytes assigned to each rank so far. It is updated in place.
     """
     itemsize = parameters[0].dtype.itemsize
     line = math.lcm(LINE // itemsize, block)
@@ -81,7 +81,7 @@ def _with_own_storage(view: torch.Tensor) -> torch.Tensor:
 
 @dataclass
 class Piece:
-    """The part of a parameter that one rank updates: elements begin to end, in the order of memory."""
+    """The shard of a parameter that one rank updates: its elements `begin` to `end`, in memory order."""
 
     rank: int
     entry: Entry
@@ -97,24 +97,24 @@ class BounceBuffers:
     def __init__(self, comm: Communicator, count: int, like: torch.Tensor, arrays: int) -> None:
         self.arrays = [comm.empty(count, like.dtype, device=like.device) for _ in range(arrays)]
         self._works: list[Any] = [None] * arrays
-        self._next = 0
+        self._next_index = 0
 
     def take(self) -> torch.Tensor:
         """Returns the least recently used array, after waiting until it can be written."""
-        if self._works[self._next] is not None:
-            self._works[self._next].wait()
-        return self.arrays[self._next]
+        if self._works[self._next_index] is not None:
+            self._works[self._next_index].wait()
+        return self.arrays[self._next_index]
 
     def use(self, work: Any) -> None:
-        """Records the operation that reads the array from take()."""
-        self._works[self._next] = work
-        self._next = (self._next + 1) % len(self.arrays)
+        """Records the Work that reads the array from take(), so that the array is not reused before that Work ends."""
+        self._works[self._next_index] = work
+        self._next_index = (self._next_index + 1) % len(self.arrays)
 
 
 def bounce_buffers_of(
     comm: Communicator, planned: Sequence[Sequence[Named]], layouts: Sequence[Layout]
 ) -> dict[torch.dtype, BounceBuffers]:
-    """Returns two arrays for each dtype, which its buckets share: one is filled while the other is in flight."""
+    """Returns two staging arrays per dtype, shared by its buckets: one is filled while the other is in flight."""
     largest: dict[torch.dtype, tuple[int, torch.Tensor]] = {}
     for members, layout in zip(planned, layouts, strict=True):
         parameter = members[0][1]
@@ -124,12 +124,12 @@ def bounce_buffers_of(
 
 
 class ShardedBucket(BucketBase):
-    """A bucket of one group and dtype, which reduce-scatters its gradients and all-gathers its updated parameters.
+    """Parameters of one group and dtype, whose gradients are reduce-scattered and whose updates are all-gathered.
 
-    Parameters become views of the bucket's memory, in which this rank updates its chunk and the others' arrive.
+    Parameters become views of the bucket's memory. This rank updates its chunk of it, and receives the other chunks.
 
-    keeps: the bucket has its own buffers, and reduces the gradients in place. Otherwise they pass through shared
-    buffers, and the rank stores only the means of its chunk.
+    keeps: `buffers` belongs to this bucket alone, and the gradients are reduced in place there. Otherwise several
+        buckets share `buffers`, and this rank stores only the averaged gradients of its chunk.
     keepers: for each rank, the rank that updates a replica of its chunk and state. Empty without replicas.
     """
 
@@ -143,31 +143,31 @@ class ShardedBucket(BucketBase):
         keepers: Sequence[int] = (),
     ) -> None:
         super().__init__()
-        self._comm, self._counts, self._begins, self._buffers = comm, layout.counts, layout.begins, buffers
+        self._comm, self._counts, self._offsets, self._buffers = comm, layout.counts, layout.begins, buffers
         self._memory = comm.empty(layout.count, named[0][1].dtype, device=named[0][1].device)
         self._chunks = self._memory.split(self._counts)
         self._chunk = self._chunks[comm.rank]
         self._gradients = buffers.arrays[0][: layout.count].split(self._counts)
         self._means = self._gradients[comm.rank] if keeps else torch.zeros_like(self._chunk)
         self.entries, self._weight_views = [], []
-        for (name, parameter), begin in zip(named, self._begins, strict=True):
+        for (name, parameter), begin in zip(named, self._offsets, strict=True):
             weights = _with_own_storage(view_of(self._memory, begin, parameter))
             weights.copy_(parameter.detach())
             parameter.data = weights
             self._weight_views.append(weights)
             self.entries.append(Entry(name, parameter, view_of(buffers.arrays[0], begin, parameter)))
         self.pieces = self._pieces_of(comm.rank, self._means)
-        self._keeper = keepers[comm.rank] if keepers else None
+        self._keeper_rank = keepers[comm.rank] if keepers else None
         self._kept_for = [rank for rank, keeper in enumerate(keepers) if keeper == comm.rank]
         self.copies = [piece for rank in self._kept_for for piece in self._pieces_of(rank, self._gradients[rank])]
         self._saved_gradients: list[torch.Tensor | None] = []  # The original gradients, if a round may be repeated.
         self.waiting = len(named)
 
     def _pieces_of(self, rank: int, means: torch.Tensor) -> list[Piece]:
-        """Returns the pieces in a rank's chunk. means: the memory that receives the means of their gradients."""
+        """Returns the parameter shards in a rank's chunk. means: the memory that receives their averaged gradients."""
         first, chunk = sum(self._counts[:rank]), self._chunks[rank]
         pieces = []
-        for entry, place in zip(self.entries, self._begins, strict=True):
+        for entry, place in zip(self.entries, self._offsets, strict=True):
             begin, end = place - first, place - first + entry.parameter.numel()
             inside = slice(max(begin, 0), min(end, chunk.numel()))
             if inside.start >= inside.stop and not (begin == end and 0 <= begin < chunk.numel()):
@@ -201,7 +201,7 @@ class ShardedBucket(BucketBase):
     def launch(self, reducer: Reducer) -> None:
         """Starts the reduce-scatter. A parameter whose hook has not fired contributes its current gradient."""
         memory = self._buffers.take()[: self._memory.numel()]
-        for entry, begin, weights in zip(self.entries, self._begins, self._weight_views, strict=True):
+        for entry, begin, weights in zip(self.entries, self._offsets, self._weight_views, strict=True):
             if entry.view.untyped_storage().data_ptr() != memory.untyped_storage().data_ptr():
                 entry.place(memory.as_strided(weights.shape, weights.stride(), memory.storage_offset() + begin))
             entry.present = entry.fill()
@@ -213,7 +213,7 @@ class ShardedBucket(BucketBase):
         return reducer.start(bucket)
 
     def finish(self) -> None:
-        """Waits for the reduce-scatter, and sets the gradient of each piece to its mean, or to None if it is unused."""
+        """Waits for the reduce-scatter, and sets each parameter shard's .grad to the mean, or to None if unused."""
         super().finish()
         for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.present else None
@@ -224,8 +224,8 @@ class ShardedBucket(BucketBase):
 
     def _to_keeper(self, chunks: Mapping[int, torch.Tensor]) -> list[Any]:
         works = [self._comm.recv(chunks[rank], rank, wait=False) for rank in self._kept_for]
-        if self._keeper is not None:
-            works.append(self._comm.send(chunks[self._comm.rank], self._keeper, wait=False))
+        if self._keeper_rank is not None:
+            works.append(self._comm.send(chunks[self._comm.rank], self._keeper_rank, wait=False))
         return works
 
     def hold(self, entry: Entry) -> None:
@@ -252,13 +252,16 @@ class ShardedBucket(BucketBase):
         return [(self._gradients if means else self._chunks)[rank] for rank in self._kept_for]
 
     def gather_gradients(self) -> None:
-        """All-gathers the means of the gradients. It needs a bucket that was built with `keeps`."""
+        """All-gathers the averaged gradients into the full parameters' .grad. The bucket must have keeps=True."""
         self._comm.allgather(self._means, self._buffers.arrays[0], counts=self._counts)
         for entry in self.entries:
             entry.parameter.grad = entry.view if entry.present else None
 
     def reload_gradients(self) -> None:
-        """Gives this rank's pieces their parts of the gathered gradients, which the script may have replaced."""
+        """Sets .grad of the parameter shards that this rank updates or replicates, from the full parameters' .grad.
+
+        The training script may have replaced those gradients since gather_gradients().
+        """
         for piece in (*self.pieces, *self.copies):
             piece.own.grad = piece.mean if piece.entry.fill() else None
 
@@ -275,10 +278,10 @@ class ShardedBucket(BucketBase):
             entry.parameter.data = weights
 
     def begin_update(self) -> None:
-        """Prepares the pieces for the optimizer's step."""
+        """Prepares this rank's parameter shards for the optimizer's step. Does nothing without a weight codec."""
 
     def make_exact(self) -> None:
-        """Restores the exact values of this rank's pieces, if a weight codec has left rounded values in them."""
+        """Restores the exact values of this rank's parameter shards, if a weight codec has left them rounded."""
 
     def copy_lags(self) -> list[Any]:
         """Starts to send the lags (exact minus rounded weights) to the rank that replicates this rank's chunk."""
@@ -290,6 +293,6 @@ class ShardedBucket(BucketBase):
         return self._comm.allgather(self._chunk, self._memory, counts=self._counts, wait=False)
 
     def release(self) -> None:
-        """Gives parameters memory of their own."""
+        """Copies the parameters out of the bucket's memory, so that it can be freed."""
         for entry in self.entries:
             entry.parameter.data = entry.parameter.detach().clone()

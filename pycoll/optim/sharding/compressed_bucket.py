@@ -42,7 +42,7 @@ class Codecs:
         return math.lcm(*map(block_of, self.of(parameter)))
 
     def options(self, compression: Compression) -> dict[str, Any]:
-        """Returns the codec's arguments for this step's all-gather."""
+        """Returns the keyword arguments that make this step's all-gather of weights use `compression`."""
         return {
             "codec": compression.codec.at(self.store.step),
             "step": self.store.step,
@@ -51,14 +51,15 @@ class Codecs:
 
 
 class CompressedShardedBucket(ShardedBucket):
-    """A sharded bucket that compresses its reduce-scatter, with error feedback, or its all-gather.
+    """A sharded bucket that compresses its gradients' reduce-scatter, its parameters' all-gather, or both.
 
-    The all-gather sends the difference to the parameters that all ranks hold (SDP4Bit, Jia et al., arXiv 2410.15526).
-    That is far smaller than the parameters, and so is its rounding error.
+    The reduce-scatter uses error feedback. The all-gather sends the difference between the updated parameters and those
+    that all ranks hold (SDP4Bit, Jia et al., arXiv 2410.15526). That is far smaller than the parameters, and so is its
+    rounding error.
 
-    All ranks hold the same parameters. Their owner keeps the lag, exact minus held values, and adds it before an
-    update. So the optimizer steps exact values, and yet a change that the user makes to the model is preserved.
-    A parameter without a gradient keeps its lag for a later step, and an overwritten parameter loses its lag.
+    All ranks hold the same rounded parameters. A shard's owner keeps the "lag", exact minus rounded values, and adds it
+    before an update. So the optimizer steps exact values, and yet a change that the user makes to the model is
+    preserved. A parameter without a gradient keeps its lag for a later step, and an overwritten parameter loses it.
     """
 
     def __init__(
@@ -75,21 +76,23 @@ class CompressedShardedBucket(ShardedBucket):
         super().__init__(comm, named, layout, buffers, keeps, keepers)
         self._codecs = codecs
         self._gradient_compression, self._weight_compression = codecs.of(named[0][1])
-        self._gaps = _gaps_of(layout, named).to(self._memory.device)
+        self._padding_indices = _padding_indices_of(layout, named).to(self._memory.device)
         offsets = {parameter: begin for (_, parameter), begin in zip(named, layout.begins, strict=True)}
         # After resharding, the new view takes over the residuals of the old one.
-        self._state = codecs.store.view(FlatLayout(offsets, layout.count)) if self._gradient_compression else None
+        self._feedback_view = (
+            codecs.store.view(FlatLayout(offsets, layout.count)) if self._gradient_compression else None
+        )
         # Views of the residuals that are not sent in this round, with their values.
         self._withheld_residuals: list[tuple[torch.Tensor, torch.Tensor]] = []
         updated = [comm.rank, *self._kept_for] if self._weight_compression else []
         self._lags = {rank: torch.zeros_like(self._chunks[rank], dtype=torch.float32) for rank in updated}
         # From an update to its gather, these are the chunks as the other ranks hold them.
-        self._shared: dict[int, torch.Tensor] = {}
+        self._chunks_before_update: dict[int, torch.Tensor] = {}
         # In the same span, these are views of the lags that are not applied, with their values.
         self._withheld_lags: list[tuple[torch.Tensor, torch.Tensor]] = []
-        self._updated = [*self.pieces, *self.copies] if self._lags else []
-        self._sampled = [self._sample_indices_of(piece) for piece in self._updated]
-        self._sample_indices = torch.cat([self._gaps[:0], *self._sampled])
+        self._updated_pieces = [*self.pieces, *self.copies] if self._lags else []
+        self._sample_indices_by_piece = [self._sample_indices_of(piece) for piece in self._updated_pieces]
+        self._sample_indices = torch.cat([self._padding_indices[:0], *self._sample_indices_by_piece])
         self._samples: torch.Tensor | None = None  # The values at these places after the last update.
 
     @property
@@ -97,7 +100,7 @@ class CompressedShardedBucket(ShardedBucket):
         return bool(self._lags)
 
     def lags(self) -> Iterator[tuple[Piece, torch.Tensor]]:
-        """Yields this rank's pieces, each with a flat view of its lag (exact minus rounded weights)."""
+        """Yields this rank's parameter shards, each with a flat view of its lag (exact minus rounded weights)."""
         for piece in self.pieces if self._lags else ():
             yield piece, self._lag_of(piece)
 
@@ -110,34 +113,38 @@ class CompressedShardedBucket(ShardedBucket):
         return first + sample_indices(piece.own.numel(), self._memory.device)
 
     def forget_samples(self) -> None:
-        """Skips the next check for overwritten weights, since loaded lags belong to the weights of the next update."""
+        """Skips the next check for overwritten weights, which would drop rounding errors loaded from a checkpoint."""
         self._samples = None
 
     def stats(self) -> dict[str, Any] | None:
         """Returns the statistics of the last reduce-scatter, or None if that has no codec."""
-        if not self._state:
+        if not self._feedback_view:
             return None
-        report = self._state.feedback.report
+        report = self._feedback_view.feedback.report
         return {
             "parameters": [entry.name for entry in self.entries],
             "elements": sum(entry.parameter.numel() for entry in self.entries),
-            "residual_norm": self._codecs.store.residual_norm(self._state, torch.float32),
+            "residual_norm": self._codecs.store.residual_norm(self._feedback_view, torch.float32),
             **{key: report[key] for key in ("wire_bytes", "encode_seconds", "wire_seconds", "decode_seconds")},
         }
 
     # Gradients.
 
     def _scatter(self, reducer: Reducer, bucket: Bucket) -> Any:
-        if not self._state:
+        if not self._feedback_view:
             return super()._scatter(reducer, bucket)
         # The padding between parameters would affect their scales, and no checkpoint has it.
-        bucket.gradients.index_fill_(0, self._gaps, 0)
-        bucket.view, residual = self._state, self._state.residual
+        bucket.gradients.index_fill_(0, self._padding_indices, 0)
+        bucket.view, residual = self._feedback_view, self._feedback_view.residual
         if residual is not None:
-            residual.index_fill_(0, self._gaps, 0)
+            residual.index_fill_(0, self._padding_indices, 0)
         if residual is not None and reducer.holds_gradients:
             # A parameter that no rank has a gradient for is skipped, and what was sent for it would be lost.
-            absent = [self._state.layout.read(residual, entry.parameter) for entry in self.entries if not entry.present]
+            absent = [
+                self._feedback_view.layout.read(residual, entry.parameter)
+                for entry in self.entries
+                if not entry.present
+            ]
             self._withheld_residuals = [(view, view.clone()) for view in absent]
             for view, _ in self._withheld_residuals:
                 view.zero_()
@@ -151,27 +158,29 @@ class CompressedShardedBucket(ShardedBucket):
 
     def keep(self) -> None:
         super().keep()
-        if self._state:
-            self._state.back_up()
+        if self._feedback_view:
+            self._feedback_view.back_up()
 
     def restore(self) -> None:
         super().restore()
-        if self._state:
-            self._state.restore()
+        if self._feedback_view:
+            self._feedback_view.restore()
         self._withheld_residuals = []
 
     def drop_backup(self) -> None:
         super().drop_backup()
-        if self._state:
-            self._state.free_backup()
+        if self._feedback_view:
+            self._feedback_view.free_backup()
 
     # Parameters.
 
     def begin_update(self) -> None:
-        self._shared = self._shared or {rank: self._chunks[rank].clone() for rank in self._lags}
+        self._chunks_before_update = self._chunks_before_update or {
+            rank: self._chunks[rank].clone() for rank in self._lags
+        }
         self._drop_stale_lags()
         self._restore_withheld_lags()  # The wrapped optimizer may have raised in the last update.
-        idle = [self._lag_of(piece) for piece in self._updated if piece.own.grad is None]
+        idle = [self._lag_of(piece) for piece in self._updated_pieces if piece.own.grad is None]
         waiting = [(lag, lag.clone()) for lag in idle]
         for lag in idle:
             lag.zero_()
@@ -179,7 +188,7 @@ class CompressedShardedBucket(ShardedBucket):
         self._withheld_lags = waiting
 
     def _drop_stale_lags(self) -> None:
-        """Zeroes the lags (rounding errors) of the pieces that the script has overwritten.
+        """Zeroes the lags (exact minus rounded weights) of the parameter shards that the script has overwritten.
 
         A piece counts as overwritten if most sampled elements have moved by more than the largest sampled lag. A clamp
         or a uniform shift does not count.
@@ -187,8 +196,8 @@ class CompressedShardedBucket(ShardedBucket):
         before, self._samples = self._samples, None
         if before is None or (now := self._memory.take(self._sample_indices)).equal(before):
             return
-        moves = (now - before).split([len(places) for places in self._sampled])
-        for piece, moved in zip(self._updated, moves, strict=True):
+        moves = (now - before).split([len(places) for places in self._sample_indices_by_piece])
+        for piece, moved in zip(self._updated_pieces, moves, strict=True):
             lag = self._lag_of(piece)
             if len(moved) and 2 * ((moved - moved.median()).abs() > sample_of(lag).abs().max()).sum() > len(moved):
                 lag.zero_()
@@ -208,32 +217,35 @@ class CompressedShardedBucket(ShardedBucket):
         return self._to_keeper(self._lags) if self._lags else []
 
     def replicas(self, *, means: bool) -> list[torch.Tensor]:
-        return super().replicas(means=means) if means or not self._shared else []  # Differences land elsewhere.
+        # Differences land elsewhere.
+        return super().replicas(means=means) if means or not self._chunks_before_update else []
 
     def gather(self) -> Any:
-        # `_shared` is also empty after resharding since the update.
-        if not self._shared or not self._weight_compression:
+        # `_chunks_before_update` is also empty after resharding since the update.
+        if not self._chunks_before_update or not self._weight_compression:
             return super().gather()
         torch.autograd.graph.increment_version([entry.parameter for entry in self.entries])
         differences = self._buffers.take()[: self._memory.numel()]  # Gradients have been applied.
         own = torch.sub(
-            self._chunk, self._shared[self._comm.rank], out=differences.split(self._counts)[self._comm.rank]
+            self._chunk,
+            self._chunks_before_update[self._comm.rank],
+            out=differences.split(self._counts)[self._comm.rank],
         )
-        differences.index_fill_(0, self._gaps, 0)
+        differences.index_fill_(0, self._padding_indices, 0)
         self._comm.allgather(own, differences, counts=self._counts, **self._codecs.options(self._weight_compression))
         await_devices(self._comm)  # Nothing of an operation that fails may be added.
         for rank, lag in self._lags.items():
             lag.copy_(self._chunks[rank])
-            self._chunks[rank].copy_(self._shared[rank])
+            self._chunks[rank].copy_(self._chunks_before_update[rank])
         self._memory.add_(differences)
         for rank, lag in self._lags.items():
             lag.sub_(self._chunks[rank])
         self._restore_withheld_lags()
-        self._shared, self._samples = {}, self._memory.take(self._sample_indices)
+        self._chunks_before_update, self._samples = {}, self._memory.take(self._sample_indices)
         return None
 
 
-def _gaps_of(layout: Layout, named: Sequence[Named]) -> torch.Tensor:
+def _padding_indices_of(layout: Layout, named: Sequence[Named]) -> torch.Tensor:
     """Returns the indices of the elements that belong to no parameter."""
     places = sorted((begin, begin + p.numel()) for begin, (_, p) in zip(layout.begins, named, strict=True))
     ends, begins = [0, *(end for _, end in places)], [*(begin for begin, _ in places), layout.count]

@@ -52,10 +52,10 @@ class _StepPending(Exception):
 
 
 class DividedOptimizer(DataParallelOptimizer):
-    """An optimizer in which each rank updates its own shard.
+    """The base class of ShardedOptimizer: each rank updates its own shard of the parameters.
 
-    To survive failures, it can also update a replica of another rank's shard from the same averaged gradients, so that
-    all state is replicated without being sent.
+    To survive failures, a rank can also update a replica of another rank's shard from the same averaged gradients, so
+    that all optimizer state is replicated without being sent.
     """
 
     _buckets: BucketQueue[ShardedBucket]
@@ -102,7 +102,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._hooks.add(parameter for _, parameter in trained)
 
     def _sort_launches(self) -> None:
-        """Sorts the launches by the order of the gradients. The shards stay in place, so no result changes."""
+        """Makes buckets launch in the order in which their gradients arrive. No shard moves, so no result changes."""
         self._buckets.launch_in_order(_launch_key(self._order.named()))
 
     def _plan_launches(self, named: list[Named]) -> list[list[Named]]:
@@ -187,7 +187,7 @@ class DividedOptimizer(DataParallelOptimizer):
         self._clear_gradients()
 
     def _scatter(self) -> None:
-        """Reduce-scatters the gradients, so that every rank gets the means of its own and its replicated pieces."""
+        """Reduce-scatters the gradients, so that each rank gets the mean for the shards that it owns or replicates."""
         self._buckets.launch_rest()
         self._group.after_launches()
         self._order.post(self._comm, self._buckets.arrived)
@@ -221,8 +221,10 @@ class DividedOptimizer(DataParallelOptimizer):
         return sum([parameter._version for _, parameter in self._parameters.trained])
 
     def _overflows(self) -> bool:
-        """Returns whether a GradScaler will skip this step because of this rank's means, so that the residuals must be
-        rolled back."""
+        """Returns whether this rank's shard of the averaged, loss-scaled gradients is not finite.
+
+        A GradScaler then skips the step, so the residuals must be rolled back. False if the reducer needs no check.
+        """
         if not self._reducer.checks_overflow:
             return False
         for bucket in self._buckets:
@@ -260,7 +262,10 @@ class DividedOptimizer(DataParallelOptimizer):
 
     @torch.no_grad()
     def _switch_mode(self, mode: str, switch: Callable[[], Any]) -> Any:
-        """Applies eval() or train() to the shards, which have the state. Collective if the mode changes."""
+        """Runs a schedule-free optimizer's eval() or train() on the parameter shards, for which it has its state.
+
+        If the mode changes, it then all-gathers the parameters, and so is collective.
+        """
         if not self._buckets:
             return switch()
         self._reattach_parameters()
@@ -272,10 +277,12 @@ class DividedOptimizer(DataParallelOptimizer):
         return result
 
     def _repeat_gather(self, gather: Callable[[], None], *, means: bool) -> None:
-        """Runs a gather with recovery, and backs up the replicas on a GPU for it.
+        """Runs the all-gather `gather`, and repeats it if a rank is lost and on_failure is "continue".
 
-        A gather normally overwrites them with equal values, but a kernel that gives up on a lost rank corrupts the only
-        copy of that rank's chunk.
+        It first backs up the GPU chunks that this rank replicates. A gather normally overwrites them with equal values,
+        but a kernel that gives up on a lost rank corrupts the only copy of that rank's chunk.
+
+        means: the gather is of averaged gradients, not of parameters.
         """
         kept = ArrayBackups()
 
@@ -315,7 +322,7 @@ class DividedOptimizer(DataParallelOptimizer):
             bucket.reload_gradients()
 
     def _clear_gradients(self) -> None:
-        """Clears the pieces' gradients."""
+        """Sets .grad to None for the parameter shards that this rank updates or replicates."""
         self._has_full_gradients = self._has_unapplied_means = False
         for piece in self._shards.all():
             piece.own.grad = None
@@ -339,7 +346,10 @@ class DividedOptimizer(DataParallelOptimizer):
         self._apply_division(division)
 
     def common_state(self) -> Any:
-        """Returns the parameter group options, and with a codec the step; move() transfers all other state."""
+        """Returns what a joining rank must load: the group options and, with a codec, its step count and settings.
+
+        move() transfers all other state.
+        """
         groups = self._shards.groups()
         if not self._codecs:
             return groups
@@ -363,9 +373,9 @@ class DividedOptimizer(DataParallelOptimizer):
         self._reshard()
 
     def _reshard(self) -> None:
-        """Reshards if the communicator has changed.
+        """Reshards parameters and optimizer state if the communicator has changed.
 
-        If other ranks have stepped and this one has not, it returns, and is called again after the step.
+        If other ranks have stepped and this one has not, it does nothing, and is called again after the step.
         """
         with suppress(_StepPending):
             while self._sharded_over is not self._comm:
@@ -397,7 +407,7 @@ class DividedOptimizer(DataParallelOptimizer):
             bucket.reattach_parameters()
 
     def _divide(self) -> Division:
-        """Returns a new sharding over the present ranks, with the pieces of lost ranks from replicas. Collective."""
+        """Returns a new sharding over the present ranks. Lost ranks' shards come from their replicas. Collective."""
         self._rank_bytes = [0] * self._comm.size
         lost = {rank for rank, member in enumerate(self._members) if member not in self._comm.members}
         division = Division(self._comm, [], Shards(self.optimizer), {})
@@ -423,7 +433,7 @@ class DividedOptimizer(DataParallelOptimizer):
         return division
 
     def _divide_bucket(self, old: ShardedBucket) -> ShardedBucket:
-        """Returns a bucket of the same parameters for the present ranks, with the gradients that were gathered."""
+        """Returns a bucket of the same parameters, sharded over the present ranks. It keeps any gathered gradients."""
         members = [(entry.name, entry.parameter) for entry in old.entries]
         bucket = self._make_bucket(members, self._layout_of([parameter for _, parameter in members]))
         for entry, before in zip(bucket.entries, old.entries, strict=True):
@@ -433,7 +443,10 @@ class DividedOptimizer(DataParallelOptimizer):
         return bucket
 
     def _allgather_pieces(self, pieces: Iterable[Piece]) -> dict[int, list[Part]]:
-        """All-gathers the values, state and unapplied means of pieces, by their parameters' numbers. Collective."""
+        """All-gathers the values, optimizer state and unapplied mean gradients of parameter shards. Collective.
+
+        Returns all ranks' shards, keyed by their parameter's index in state_dict().
+        """
         number, mine = self._shards.numbers(), []
         for piece in pieces:
             state = {VALUES: piece.own.detach(), **self.optimizer.state.get(piece.own, {})}
@@ -446,7 +459,7 @@ class DividedOptimizer(DataParallelOptimizer):
         return parts
 
     def _refresh_copies(self) -> None:
-        """Gives the replicas their owners' state, after some owners have loaded a checkpoint. Collective."""
+        """Copies each shard's optimizer state to its replica, after some ranks have loaded a checkpoint. Collective."""
         number = self._shards.numbers()
         states = {piece.own: self.optimizer.state.get(piece.own, {}) for piece in self._shards}
         for bucket in self._buckets:
@@ -465,7 +478,7 @@ def _note_zero_grad(module: torch.nn.Module, set_to_none: bool) -> None:
 
 
 def _launch_key(named: list[Named]) -> Callable[[ShardedBucket], int]:
-    """Returns a key that sorts buckets by when they fill, if the last parameter gets its gradient first."""
+    """Returns a key that sorts buckets by when they fill, if gradients arrive in the reverse order of `named`."""
     places = {id(parameter): -i for i, (_, parameter) in enumerate(named)}
     return lambda bucket: max(places[id(entry.parameter)] for entry in bucket.entries)
 
@@ -473,7 +486,13 @@ def _launch_key(named: list[Named]) -> Callable[[ShardedBucket], int]:
 def _assemble_states(
     bucket: ShardedBucket, parts: dict[int, list[Part]], number: dict[int, int]
 ) -> dict[torch.Tensor, State]:
-    """Returns the states of all pieces in a bucket, and gives the pieces their means if `parts` has any."""
+    """Returns the optimizer state of each parameter shard that this rank updates or replicates in the bucket.
+
+    If `parts` holds averaged gradients, it also sets the shards' .grad.
+
+    parts: all ranks' shards, by parameter index.
+    number: each parameter's index, by its id.
+    """
     states = {}
     for piece in (*bucket.pieces, *bucket.copies):
         parameter = piece.entry.parameter

@@ -13,9 +13,11 @@ _BLOCK_ELEMENTS = 1 << 18  # So many elements are widened at a time.
 
 
 def invariant_norm(comm: Communicator, shards: Sequence[tuple[str, torch.Tensor]], order: float) -> float:
-    """Returns the norm over all ranks' shards. Collective. shards: this rank's, each with its parameter's name.
+    """Returns the norm over all ranks' gradient shards, with the same bits however they are sharded. Collective.
 
     The terms are scaled by the largest one and added in fixed point, because sums of integers are exact in any order.
+
+    shards: this rank's gradient shards, each with its parameter's name.
     """
     if order == 0:  # Torch then counts the gradients that are not all zero.
         return float(len(set().union(*comm.allgather_object({name for name, shard in shards if shard.any()}))))

@@ -1,6 +1,7 @@
 """Saves and loads the state that a ShardedOptimizer's codecs carry from step to step.
 
-The entry has the layout of a DistributedOptimizer's, so that each loads the other's residuals, and the lags beside it.
+The checkpoint's "pycoll" entry has the same layout as a DistributedOptimizer's, so that each loads the other's
+residuals. It also holds the "lags": the exact weights minus those that the weight codec has rounded.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +30,9 @@ def save_carried(
 ) -> dict[str, Any]:
     """Returns the checkpoint entry with copies of this rank's residuals and lags (the weights' rounding errors).
 
-    Residuals are keyed by parameter name, and lags by parameter number. numbers: maps a parameter's id to that.
+    Residuals are keyed by parameter name, and lags by the parameter's index in state_dict().
+
+    numbers: that index, by parameter id.
     """
     residuals = by_name(reducer.store.save_unscaled(), _names(buckets))
     lags = {
@@ -75,9 +78,9 @@ def read_carried(
     buckets: Sequence[CompressedShardedBucket],
     states: Sequence[dict[str, Any]],
 ) -> Carried:
-    """Returns this rank's share of the saved states, and changes nothing.
+    """Returns this rank's share of the codec state in the ranks' saved `states`, without loading it.
 
-    Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
+    Raises InvalidArgument for a newer or damaged state, and warns if residuals or rounding errors will be lost.
     """
     wholes = [entries_of(state, comm.rank) for state in states]
     parts = [whole.part("pycoll") for whole in wholes if "pycoll" in whole.state]

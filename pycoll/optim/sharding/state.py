@@ -1,4 +1,4 @@
-"""Cuts, saves and loads the state of an optimizer that steps pieces of parameters."""
+"""Shards, saves and loads the state of an optimizer that steps shards of parameters."""
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,7 +15,7 @@ from .state_parts import Elements, Part, State, assemble, missing
 
 
 class Shards:
-    """The pieces of parameters that this rank updates, and a torch optimizer that has state only for them."""
+    """The parameter shards (Piece objects) that this rank updates, and the torch optimizer that holds their state."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
@@ -27,11 +27,11 @@ class Shards:
         return (piece for pieces in self.of_groups for piece in pieces)
 
     def all(self) -> Iterator[Piece]:
-        """Yields this rank's own pieces, and its copies of other ranks'."""
+        """Yields this rank's own parameter shards, and its replicas of other ranks' shards."""
         return (piece for pieces in (*self.of_groups, *self.copies) for piece in pieces)
 
     def add(self, buckets: Iterable[ShardedBucket]) -> None:
-        """Adds the pieces of new buckets, and any groups that the optimizer has gained."""
+        """Adds the parameter shards of new buckets, and any parameter groups that the optimizer has gained."""
         groups = self._optimizer.param_groups
         for known in (self.of_groups, self.copies):
             known += [[] for _ in groups[len(known) :]]
@@ -43,7 +43,10 @@ class Shards:
 
     @contextmanager
     def as_parameters(self, copies: bool = True) -> Iterator[None]:
-        """Temporarily replaces the optimizer's parameters by the pieces."""
+        """Temporarily replaces the parameters in the optimizer's groups by this rank's shards of them.
+
+        copies: include the replicas of other ranks' shards.
+        """
         whole = [group["params"] for group in self._optimizer.param_groups]
         for g, group in enumerate(self._optimizer.param_groups):
             group["params"] = [piece.own for piece in [*self.of_groups[g], *(self.copies[g] if copies else [])]]
@@ -54,7 +57,7 @@ class Shards:
                 group["params"] = params
 
     def cut_state(self) -> None:
-        """Replaces the optimizer's state for whole parameters by state for the pieces."""
+        """Replaces the optimizer's state for whole parameters by the slices that belong to this rank's shards."""
         state = self._optimizer.state
         for piece in self.all():
             parameter = piece.entry.parameter
@@ -76,7 +79,7 @@ class Shards:
         return [{**group, "params": [number[id(p)] for p in group["params"]]} for group in self._optimizer.param_groups]
 
     def parts(self, pieces: Iterable[Piece]) -> dict[int, Part]:
-        """Returns the state of these pieces, by the number of their parameter."""
+        """Returns (begin, end, optimizer state) for each of these shards, by its parameter's index in state_dict()."""
         number, state = self.numbers(), self._optimizer.state
         return {
             number[id(piece.entry.parameter)]: (piece.begin, piece.end, dict(state.get(piece.own, {})))
@@ -84,7 +87,7 @@ class Shards:
         }
 
     def load(self, states: Sequence[dict[str, Any]], rank: int) -> None:
-        """Loads the pieces' state from the ranks' saved shards, or from one full state_dict()."""
+        """Loads the optimizer state of this rank's shards from the ranks' state_dicts, or from one unsharded one."""
         if "shards" in states[0]:
             parts = by_parameter([state["shards"] for state in states])
         else:
@@ -104,7 +107,10 @@ class Shards:
         self.give(states[0]["param_groups"], own_states, copies=False)
 
     def give(self, options: Sequence[dict[str, Any]], states: Mapping[torch.Tensor, State], copies: bool) -> None:
-        """Loads group options and the pieces' states into the optimizer. copies: `states` includes the copies'."""
+        """Loads parameter group options, and the state of each parameter shard, into the optimizer.
+
+        copies: `states` also covers the replicas of other ranks' shards. If False, the replicas are marked stale.
+        """
         self.stale = not copies
         with self.as_parameters(copies):
             own = [group["params"] for group in self._optimizer.param_groups]
@@ -117,7 +123,7 @@ class Shards:
 
 
 def by_parameter(ranks: Sequence[dict[int, Part]]) -> dict[int, list[Part]]:
-    """Groups the ranks' parts by parameter, and omits those without state."""
+    """Regroups each rank's {parameter index: shard} into {parameter index: shards}, omitting shards without state."""
     parts: dict[int, list[Part]] = {}
     for own in ranks:
         for index, part in own.items():
@@ -127,7 +133,10 @@ def by_parameter(ranks: Sequence[dict[int, Part]]) -> dict[int, list[Part]]:
 
 
 def _check_layout(saved: Entries, sharded: bool) -> None:
-    """Raises InvalidArgument for a newer or damaged state: a rank's shard, or else a torch optimizer's."""
+    """Raises InvalidArgument if a saved state is damaged, or is from a later release.
+
+    sharded: it should be one rank's ShardedOptimizer.state_dict(), not a plain torch optimizer's state_dict().
+    """
     if sharded:
         check_rank(saved.versioned())
     elif "pycoll" in saved.state:
@@ -148,7 +157,10 @@ def _check_layout(saved: Entries, sharded: bool) -> None:
 
 
 def check_saved(states: Sequence[dict[str, Any]], mine: dict[str, Any]) -> None:
-    """Raises InvalidArgument unless the rank whose state_dict() is `mine` finds all that it needs in `states`."""
+    """Raises InvalidArgument if the saved `states` are damaged, or do not cover this rank's groups and shards.
+
+    mine: this rank's current state_dict().
+    """
     for state in states:
         _check_layout(entries_of(state, mine["rank"]), "shards" in states[0] or "state" not in states[0])
     saved = states[0]

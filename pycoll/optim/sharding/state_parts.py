@@ -14,7 +14,10 @@ Part = tuple[int, int, State]  # (begin, end, the state of these units of a para
 
 
 class Cut(Protocol):
-    """A way to cut a parameter: it counts as `length` units of the shape `unit`, of which each part has a range."""
+    """A way to shard a parameter: as a sequence of `length` units (elements or rows), each of the shape `unit`.
+
+    A shard is a range of these units.
+    """
 
     parameter: torch.Tensor
     length: int
@@ -23,16 +26,16 @@ class Cut(Protocol):
     remedy: str  # The option that keeps a parameter whole.
 
     def unfold(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Returns the units of a tensor of the parameter's shape."""
+        """Converts a tensor of the parameter's shape to the shape (length, *unit)."""
         ...
 
     def fold(self, units: torch.Tensor) -> torch.Tensor:
-        """Returns a tensor of the parameter's shape from all its units."""
+        """Converts a tensor of the shape (length, *unit) back to the parameter's shape."""
         ...
 
 
 class Elements(Cut):
-    """A cut between any two elements, in the order of memory. The state of a part is flat."""
+    """Shards a parameter between any two elements, in memory order. A shard's state tensors are flat."""
 
     unit = torch.Size([])
     owner, remedy = "ShardedOptimizer", 'split="parameters"'
@@ -50,7 +53,7 @@ class Elements(Cut):
 
 
 class Rows(Cut):
-    """A cut between rows of the first dimension. A scalar is one row."""
+    """Shards a parameter along its first dimension. A scalar counts as one row."""
 
     owner, remedy = "ParameterServer", "piece_bytes as large as the parameter"
 
@@ -66,10 +69,11 @@ class Rows(Cut):
 
 
 def assemble(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> State:
-    """Returns the state of units `begin` to `end`, copied from the parts that have them; {} without parts.
+    """Returns the optimizer state of a parameter's elements or rows `begin` to `end`, copied from the shards `parts`.
 
-    Tensors with one value per parameter element are cut and joined, with zeros where no part has them. Anything
-    else, a number of steps for example, is the same in every part. Raises what check_parts raises.
+    Tensors with one value per parameter element are sliced and joined, with zeros where no shard has them. Anything
+    else, a step count for example, is taken from the first shard. Returns {} if `parts` is empty. Raises
+    InvalidArgument if a state tensor cannot be sliced; see check_parts().
     """
     check_parts(parts, cut, begin, end)
     state: State = {}
@@ -101,7 +105,7 @@ def check_parts(parts: Sequence[Part], cut: Cut, begin: int, end: int) -> None:
 
 
 def missing(parts: Sequence[Part], begin: int, end: int) -> int:
-    """Returns how many of the units `begin` to `end` are in no part. Parts do not overlap."""
+    """Returns how many of the elements or rows `begin` to `end` are in none of `parts`, which must not overlap."""
     return end - begin - sum(max(0, min(end, last) - max(begin, first)) for first, last, _ in parts)
 
 
