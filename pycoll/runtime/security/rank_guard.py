@@ -135,9 +135,8 @@ class _FileWatcher:
             self._reload(guard)
             try:
                 guard.review()
-                guard.unreadable &= {
-                    path.name for path in self._unreadable_paths
-                }  # Corrected files are in effect only now.
+                # Corrected files are in effect only now.
+                guard.unreadable &= {path.name for path in self._unreadable_paths}
             except Exception as error:  # Later revocations and evictions need this thread.
                 log.warning("secure: the members' certificates could not be rechecked: %r", error)
 
