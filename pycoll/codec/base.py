@@ -50,7 +50,7 @@ class Codec(Versioned):
         return False
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
-        """False if an array of this shape bypasses the codec."""
+        """False if an array of this shape is sent uncompressed."""
         return True
 
 

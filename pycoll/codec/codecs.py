@@ -42,8 +42,9 @@ class Cast(Codec):
 class Int8(Codec):
     """8-bit integers with one float32 scale (largest magnitude / 127) per `block` elements: 1.02 bytes per element.
 
-    block: a power of two, 32 to 4096. rounding: "nearest" (even) or "stochastic", using Philox with seed, step and
-    index.
+    block: a power of two, 32 to 4096.
+    rounding: "nearest" (ties to even) or "stochastic".
+    seed: seeds stochastic rounding (Philox), together with the step and the element's index.
     """
 
     block: int = 256
@@ -96,8 +97,10 @@ class Elias(Codec):
     """Uniform quantization with a variable-length code: small elements become zeros, and large ones take more bits.
 
     Each block of 4096 elements uses the smallest quantization step whose code fits the payload. It is meant for
-    gradients, and needs error feedback. bits: the payload's size for each element, 0.5 to 4. Below 2,
-    DistributedOptimizer and the DDP hook rotate each matrix first.
+    gradients, and needs error feedback.
+
+    bits: the payload's bits per element, 0.5 to 4. Below 2, DistributedOptimizer and the DDP hook first rotate each
+        matrix (an orthogonal transform), which makes most of its elements small.
     """
 
     bits: float = 2.0
@@ -164,7 +167,7 @@ class TopK(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
-        """The codec object of the compiled core. With a schedule, get it from at(step)."""
+        """The encoder in the compiled core. If the ratio follows a schedule, use at(step).core instead."""
         ratio, k = _checked_sparsity("TopK", _constant_ratio("TopK", self.ratio), self.k)
         values = _VALUE_FORMATS[check_name("TopK", "values", self.values, _VALUE_FORMATS)]
         return _core.Encoder.topk(ratio, k, bool(self.exact), values)
@@ -180,11 +183,12 @@ class TopK(Codec):
 
 @dataclass(frozen=True)
 class TileTopK(Codec):
-    """Sends the largest elements of each tile, as SparseLoCo does (Sarfi et al., arXiv 2508.15706).
+    """Top-k within each tile of consecutive elements, as in SparseLoCo (Sarfi et al., arXiv 2508.15706).
 
-    An entry takes the bits of its value, and at most 2 + log2(1 / ratio) for its position. Zeros are never sent. An
-    allreduce keeps every rank's entries, and sends dense sums if those are smaller, as from 116 ranks at 3 %. A shorter
-    last tile sends proportionally fewer entries, but at least one.
+    A selected element takes the bits of its value, and at most 2 + log2(1 / ratio) bits for its position. Zeros are
+    never sent. An allreduce keeps the elements that any rank has selected, and sends dense sums instead if they are
+    smaller, as from 116 ranks on at a ratio of 3 %. A shorter last tile sends proportionally fewer elements, but at
+    least one.
 
     ratio: fraction of a tile's elements, above 0 and at most 1, or a schedule (pycoll.Warmup); or k: their number.
     tile: consecutive elements that are encoded together; a power of two, 64 to 4096.
@@ -205,7 +209,7 @@ class TileTopK(Codec):
 
     @property
     def core(self) -> _core.Encoder:  # type: ignore[override]
-        """The codec object of the compiled core. With a schedule, get it from at(step)."""
+        """The encoder in the compiled core. If the ratio follows a schedule, use at(step).core instead."""
         ratio, k = _checked_sparsity("TileTopK", _constant_ratio("TileTopK", self.ratio), self.k)
         width = _VALUE_BITS[check_name("TileTopK", "values", self.values, _VALUE_BITS)]
         return _core.Encoder.tiles(ratio, k, check_whole("TileTopK", "tile", self.tile, 1, U32), width)
@@ -221,7 +225,9 @@ class TileTopK(Codec):
 
 @dataclass(frozen=True)
 class RandomK(Codec):
-    """Random elements, chosen from seed and step identically on all ranks: no indices are sent, and sums are dense.
+    """Sends random elements. All ranks pick the same ones from seed and step, so no indices are sent.
+
+    The ranks' payloads are summed like dense arrays.
 
     ratio, or k: as in TopK.
     """
@@ -261,7 +267,7 @@ class SharedScale(Codec):
 
 
 def Chain(sparse: TopK, values: Codec) -> TopK:
-    """A sparse codec whose values are encoded by another: Chain(TopK(0.01), Int8()). values: Int8, Int4 or Cast.
+    """Returns a TopK whose values are encoded by `values` (Int8, Int4 or Cast), as in Chain(TopK(0.01), Int8()).
 
     Each block of 256 (Int8) or 128 (Int4) values shares one scale. Values are rounded to nearest.
     """

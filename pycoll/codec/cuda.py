@@ -1,4 +1,4 @@
-"""encode() and decode() of arrays on a CUDA device: on which stream, and in whose memory.
+"""encode() and decode() for arrays on a CUDA device, including the choice of stream and the allocation of results.
 
 torch tensors and CuPy arrays are used on their library's current stream of their device, other arrays on the stream
 that their __cuda_array_interface__ names (version 3), or on the default stream. Where the arrays of a call have several
@@ -57,7 +57,7 @@ def _kernels(operation: str, x: Any) -> Any:
 
 
 def _checked_input(operation: str, name: str, x: Any) -> Any:
-    """Checks that x is a plain array on a device, and returns it in the form that the kernels take."""
+    """Checks that x is an ordinary dense array on a CUDA device, and returns it, detached if it is a torch tensor."""
     if not is_on_device(x):
         raise InvalidArgument(f"{operation}: {name} is a {type(x).__name__} in host memory, wanted a CUDA device's")
     torch = torch_of(x)

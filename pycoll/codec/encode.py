@@ -31,19 +31,22 @@ def encode(
     docs/internals/wire.md has the layout.
 
     x: float32, any shape, C-contiguous; NumPy, torch, CuPy, or anything with the buffer protocol, DLPack or a
-    __cuda_array_interface__. codec: any but SharedScale and PowerSGD, which need the other ranks. residual: float32 as
-    long as x: x + residual is encoded, and residual becomes the compression error. step, stream, index: inputs to the
-    random numbers besides the codec's seed: the operation number, the rank, and the offset of x in a longer array.
-    wire: uint8[most_bytes(codec, count)] or longer, of which a prefix is returned; default: a new array.
+        __cuda_array_interface__.
+    codec: any but SharedScale and PowerSGD, which need the other ranks.
+    residual: float32, as long as x. x + residual is encoded, and residual becomes the compression error.
+    step, stream, index: seed the random numbers, together with the codec's seed. They are the operation number, the
+        rank, and the offset of x in a longer array.
+    wire: the output buffer, uint8[most_bytes(codec, count)] or longer, of which a prefix is returned. Default: a new
+        array.
 
     If x is on a CUDA device, all other arrays must be on that device, as is the result. The bytes are the same as on
     the CPU. The kernels are enqueued on the current stream of torch or CuPy, or on the one that the array's interface
     names; only TopK(exact=False) waits for the stream, to get the byte count. Without a `wire`, arrays from libraries
-    other than torch and CuPy are rejected. There, `wire` must be aligned to 4 bytes, and TopK and RandomK accept fewer
-    than 2^31 elements. A call that does not wait can be captured in a CUDA graph, whose replays reuse the random
-    numbers of the captured step. One that waits raises DeviceError during a capture.
+    other than torch and CuPy are rejected. On a device, `wire` must be aligned to 4 bytes, and TopK and RandomK accept
+    fewer than 2^31 elements. A call that does not wait can be captured in a CUDA graph, whose replays reuse the random
+    numbers of the captured step. A call that waits raises DeviceError during a capture.
 
-    Raises InvalidArgument, and DeviceError if there are no CUDA kernels or no device.
+    Raises InvalidArgument for an invalid argument, and DeviceError if there are no CUDA kernels or no device.
     """
     core = encoder_of(named(codec))
     for what, number, most in (("step", step, U64), ("stream", stream, U32), ("index", index, U64)):
@@ -66,14 +69,16 @@ def most_bytes(codec: Codec | str, count: int) -> int:
 def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     """Decodes a `wire` from encode() into float32[count]. The header identifies the codec.
 
-    wire: uint8. out: float32 with as many elements as were encoded; default: a new array (torch or CuPy if `wire` is
-    such an array on a CUDA device, otherwise NumPy). add: adds to `out`.
+    wire: uint8.
+    out: float32 with as many elements as were encoded. Default: a new array (torch or CuPy if `wire` is such an array
+        on a CUDA device, otherwise NumPy).
+    add: adds the decoded values to `out` instead of overwriting it.
 
     With CUDA, both arrays must be on the device. Decoding runs on the stream that encode() would use, and waits for
     that stream so that `wire` is validated before anything is written. So a CUDA graph cannot capture it.
 
-    Raises TransportError if the wire is truncated, corrupted, or holds a different number of elements; InvalidArgument;
-    DeviceError.
+    Raises TransportError if `wire` is truncated, corrupted, or holds a different number of elements than `out`;
+    InvalidArgument for an invalid argument; and DeviceError if there are no CUDA kernels or no device.
     """
     if out is None and add:
         raise InvalidArgument("decode: add=True needs an out array to add to")

@@ -22,22 +22,23 @@ class Feedback(_core.Feedback):
             comm.allreduce(x, codec=pycoll.Int4(), feedback=feedback)
 
     like: an array with as many elements as will be reduced, or their number. A torch tensor or CuPy array gets a
-    residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on a
-    CUDA device too, but is copied there and back each time. dtype: "fp32", or "bf16" (torch only) for half the memory,
-    rounded at each step.
-    residual: the residual itself, float32 or bfloat16, used in place; then `like` is ignored.
+        residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on
+        a CUDA device too, but is copied there and back each time.
+    residual: an existing float32 or bfloat16 array, used in place as the residual; `like` is then ignored.
+    dtype: the type of a new residual: "fp32", or "bf16" (torch only) for half the memory, rounded at each step.
 
-    `residual` may be read and changed between operations. `report` describes the last operation: seconds of
-    processor time in encode and decode (on a CUDA device: the host's), seconds on the wire, wire bytes sent, elements
-    `sent` by this rank and `kept` in the result, and `dense_payloads`, the sparse chunks that were smaller dense.
+    `residual` may be read and changed between operations. `report` describes the last operation: seconds of processor
+    time in encode and decode (on a CUDA device: the host's), seconds on the wire, wire bytes sent, elements `sent` by
+    this rank and `kept` in the result, and `dense_payloads`, the number of sparse chunks that were sent dense because
+    that was smaller.
 
     With CUDA arrays, the host does not wait for these counts. Within one machine, TopK then reports upper bounds as
     `sent` and `kept`, and 0 as `dense_payloads`. TileTopK reports the world size times `sent` as `kept`. On any device,
-    its `kept` is the length of the array if it has switched to dense sums.
+    TileTopK's `kept` is the length of the array if it has switched to dense sums.
     """
 
     def __init__(self, like: Any = None, *, residual: Any = None, dtype: str = "fp32") -> None:
-        self.residual = _zeros(like, dtype) if residual is None and like is not None else residual
+        self.residual = _zero_residual(like, dtype) if residual is None and like is not None else residual
         self.factors: dict[str, Any] = {}  # of PowerSGD, or of the rotations before Elias
         self._recorded_report: dict[str, Any] | None = None
         self._rule = 0.0, 1.0
@@ -55,11 +56,11 @@ class Feedback(_core.Feedback):
         return dict(super().report) if self._recorded_report is None else dict(self._recorded_report)
 
     def note(self, report: dict[str, Any]) -> None:
-        """Records a report. Used by codecs implemented outside the compiled core."""
+        """Sets the statistics that `report` returns. Used by codecs implemented outside the compiled core."""
         self._recorded_report = report
 
 
-def _zeros(like: Any, dtype: str) -> Any:
+def _zero_residual(like: Any, dtype: str) -> Any:
     check_name("Feedback", "dtype", dtype, ("fp32", "bf16"))
     arrays = like if isinstance(like, (list, tuple)) else [like]
     if not arrays or (isinstance(like, int) and like < 0):

@@ -1,4 +1,4 @@
-"""The all-reduces of PowerSGD with a budget of bits, whose factors are quantized. See docs/internals/compression.md."""
+"""The all-reduces of PowerSGD(bits=...), whose factors are quantized. See docs/internals/compression.md."""
 
 import itertools
 import math
@@ -18,12 +18,13 @@ from .matrices import library_of, plain_arithmetic
 
 FACTOR_CODEC, NARROW_CODEC = Elias(3), Elias(2)
 _MIN_SIDE, _MIN_ROW_BITS = 64, 16  # The second keeps the rank above 1.
-_BOUND_FACTOR = 2  # Factors leave more behind than a quantizer, so their residual may be so many times as long.
+# Factors leave more behind than a quantizer, so their residual may be so many times as long.
+_RESIDUAL_BOUND_FACTOR = 2
 _DTYPES = ("float32", "float16", "bfloat16")
 
 
 def rank_within(bits: float, shape: tuple[int, ...]) -> int:
-    """Returns the highest rank whose factors take at most `bits` per element, or 0 if the array is too narrow."""
+    """Returns the highest matrix rank whose factors take at most `bits` per element; 0 if the array is too narrow."""
     rows, columns = math.prod(shape[:1]), math.prod(shape[1:])
     if min(rows, columns) < max(_MIN_SIDE, _MIN_ROW_BITS / bits):
         return 0
@@ -41,11 +42,13 @@ def bits_of(bits: float, shape: tuple[int, int]) -> float:
 class LowRankRun:
     """A pending low-rank allreduce, which sends each matrix as a short and a long factor.
 
-    The short factors, and arrays that are too narrow to factor, are sent at once. send_long() or wait() sends the long
-    factors.
+    The constructor sends the short factors, and any arrays that are too narrow to factor. send_long() or wait() sends
+    the long factors.
 
-    codec: the PowerSGD. comm: has an allreduce() like a Communicator's. options: op and further arguments of its calls;
-    also `encoders`, the number of ranks that encode a term of each sum.
+    codec: the PowerSGD codec.
+    comm: any object with an allreduce() like a Communicator's.
+    options: `op` and further keyword arguments for allreduce(); also `encoders`, the number of ranks that encode a
+        contribution to each sum.
     """
 
     def __init__(
@@ -56,25 +59,27 @@ class LowRankRun:
         self._feedback = feedback = feedback or Feedback()
         inputs, outputs, residual = checked_arrays(comm.rank, x, out, feedback.residual)
         self._seconds = {"encode": 0.0, "decode": 0.0}
-        self._calls: list[tuple[Any, Feedback]] = []
+        self._works_and_feedbacks: list[tuple[Any, Feedback]] = []
         self._is_long_sent = self._is_done = False
-        self._ends = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
+        self._offsets = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
         ranks = [0 if i in feedback._unfactored else rank_within(codec.bits, x.shape) for i, x in enumerate(inputs)]
-        self._factored = [i for i, rank in enumerate(ranks) if rank]
+        self._factored_indices = [i for i, rank in enumerate(ranks) if rank]
         self._bucket: FactoredBucket | None = None
-        if self._factored:
-            self._like = inputs[0]
-            matrices = [self._matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored]
-            rule, bound = feedback._low_rank_rule, _BOUND_FACTOR * feedback._rule[0]
+        if self._factored_indices:
+            self._first_input = inputs[0]
+            matrices = [self._make_matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored_indices]
+            rule, bound = feedback._low_rank_rule, _RESIDUAL_BOUND_FACTOR * feedback._rule[0]
             with self._timed_phase("encode"):
-                self._bucket = FactoredBucket(matrices, residual, self._ends[-1], rule, bound, codec.seed, encoders)
+                self._bucket = FactoredBucket(matrices, residual, self._offsets[-1], rule, bound, codec.seed, encoders)
                 short = self._bucket.make_short()
             self._start_allreduce(comm, short, Feedback())
         for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
             if not rank:  # Neighbours share a call, since their residual is in one piece.
                 places = list(group)
                 begin, end = places[0], places[-1] + 1
-                narrow = Feedback(residual=None if residual is None else residual[self._ends[begin] : self._ends[end]])
+                narrow = Feedback(
+                    residual=None if residual is None else residual[self._offsets[begin] : self._offsets[end]]
+                )
                 narrow._set_rule(*feedback._rule)
                 results = None if out is x else outputs[begin:end]
                 self._start_allreduce(
@@ -84,7 +89,7 @@ class LowRankRun:
     def __repr__(self) -> str:
         return f"<pycoll.Work of {self._codec!r}: {'done' if self._is_done else 'to be waited for'}>"
 
-    def _matrix(self, i: int, x: Any, out: Any, rank: int) -> Matrix:
+    def _make_matrix(self, i: int, x: Any, out: Any, rank: int) -> Matrix:
         x, out = (each if each.ndim == 2 else each.reshape(len(each), -1) for each in (x, out))
         guesses = self._feedback.factors.get("q", ())
         guess = guesses[i] if i < len(guesses) else None
@@ -94,11 +99,11 @@ class LowRankRun:
             guess = np.asarray(guess)
         else:
             guess = library_of(x).as_tensor(guess, device=x.device)  # A checkpoint's is NumPy's.
-        return Matrix(x, out, rank, self._ends[i], guess)
+        return Matrix(x, out, rank, self._offsets[i], guess)
 
     def has_short(self) -> bool:
         """True if the all-reduce of the short factors has finished, so that send_long() would not block."""
-        return not self._bucket or bool(self._calls[0][0].done())
+        return not self._bucket or bool(self._works_and_feedbacks[0][0].done())
 
     def send_long(self, comm: Any, timeout: float | None = None) -> None:
         """Starts the all-reduce of the long factors, unless it has started.
@@ -107,7 +112,7 @@ class LowRankRun:
         """
         if self._is_long_sent or not self._bucket:
             return
-        self._calls[0][0].wait(timeout)
+        self._works_and_feedbacks[0][0].wait(timeout)
         with self._timed_phase("encode"):
             long, errors, means = self._bucket.make_long()
         self._is_long_sent = True
@@ -118,17 +123,17 @@ class LowRankRun:
         if self._is_done:
             return
         self.send_long(self._comm, timeout)
-        for work, _ in self._calls:
+        for work, _ in self._works_and_feedbacks:
             work.wait(timeout)
-        guesses: list[Any] = [None] * (len(self._ends) - 1)
+        guesses: list[Any] = [None] * (len(self._offsets) - 1)
         if self._bucket:
             with self._timed_phase("decode"):
                 found = self._bucket.finish(self._comm.size if self._options["op"] == "sum" else 1)
-            for i, guess in zip(self._factored, found, strict=True):
+            for i, guess in zip(self._factored_indices, found, strict=True):
                 guesses[i] = guess
         self._feedback.factors = {"q": guesses}
         self._record_report()
-        self._is_done, self._bucket, self._calls = True, None, []
+        self._is_done, self._bucket, self._works_and_feedbacks = True, None, []
 
     def result(self) -> Any:
         """Waits, and returns the array, or list of arrays, with the result."""
@@ -137,25 +142,29 @@ class LowRankRun:
 
     def _start_allreduce(self, comm: Any, x: Any, feedback: Feedback, **overrides: Any) -> None:
         options = self._options | {"op": "avg", "codec": FACTOR_CODEC} | overrides
-        self._calls.append((comm.allreduce(x, feedback=feedback, wait=False, **options), feedback))
+        self._works_and_feedbacks.append((comm.allreduce(x, feedback=feedback, wait=False, **options), feedback))
 
     @contextmanager
     def _timed_phase(self, phase: Phase) -> Iterator[None]:
-        with CodecSpan(phase, self._codec, self._comm) as span, plain_arithmetic(self._like):
+        with CodecSpan(phase, self._codec, self._comm) as span, plain_arithmetic(self._first_input):
             yield
         self._seconds[phase] += span.seconds
 
     def _record_report(self) -> None:
         report = Feedback().report
-        for _, feedback in self._calls:
+        for _, feedback in self._works_and_feedbacks:
             report = {key: total + feedback.report[key] for key, total in report.items()}
         for phase, seconds in self._seconds.items():
             report[f"{phase}_seconds"] += seconds
-        self._feedback.note(report | {"kept": self._ends[-1]})
+        self._feedback.note(report | {"kept": self._offsets[-1]})
 
 
 def checked_arrays(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
-    """Returns the inputs, the outputs and the flat residual, all in one library. Raises InvalidArgument."""
+    """Returns the inputs, the outputs and the flat residual: all torch tensors if any is one, else NumPy arrays.
+
+    Raises InvalidArgument unless they are contiguous float32, float16 or bfloat16 on one device, and match in size.
+    Each output must have its input's shape and dtype.
+    """
     inputs, outputs = (list(each) if isinstance(each, (list, tuple)) else [each] for each in (x, out))
     arrays, got = [*inputs, *outputs, *([] if residual is None else [residual])], f"allreduce: rank {rank} got"
     tensor = next((array for array in arrays if hasattr(array, "data_ptr")), None)

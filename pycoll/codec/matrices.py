@@ -1,4 +1,7 @@
-"""The operations on matrices that NumPy and torch spell differently. None makes a temporary of a long matrix's size."""
+"""Matrix operations that work on both NumPy arrays and torch tensors.
+
+They avoid temporary arrays as large as a tall matrix.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -46,7 +49,10 @@ def empty(like: Any, *shape: int, dtype: str = "float32") -> Any:
 
 
 def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: bool = False) -> Any:
-    """Returns a matrix that views a flat array from element `first` on. With torch, that takes one operation."""
+    """Returns a rows x columns view of a flat array from element `first` on, or the transpose of that view.
+
+    With torch, this takes a single operation.
+    """
     if isinstance(flat, np.ndarray):
         matrix = flat[first : first + rows * columns].reshape(rows, columns)
         return matrix.T if is_transposed else matrix

@@ -1,4 +1,4 @@
-"""Codecs by the names that command lines take."""
+"""Creates codecs from their names, such as "int8" or "topk:0.01"."""
 
 import re
 from collections.abc import Callable
@@ -37,7 +37,7 @@ NAMES: dict[str, Callable[..., Codec]] = {
 
 def named(codec: Any) -> Any:
     """Returns the codec that a string names. Any other argument is returned unchanged."""
-    return _parsed(codec) if isinstance(codec, str) else codec
+    return _cached_parse(codec) if isinstance(codec, str) else codec
 
 
 def parse(text: str) -> Codec | None:
@@ -71,4 +71,4 @@ def _parse_ratio(text: str) -> float:
     return float(Decimal(str(float(text[:-1]))) / 100)  # in binary, 0.7 / 100 is not 0.007
 
 
-_parsed = lru_cache(parse)  # codecs never change, and a name may come with every call
+_cached_parse = lru_cache(parse)  # codecs never change, and a name may come with every call

@@ -28,17 +28,19 @@ class PowerSGD(Codec):
     """Approximates each matrix M (n, m) as P (n, rank) times Q (m, rank) transposed, using two dense allreduces.
 
     Runs one step of power iteration from the previous Q, which is stored in the feedback (without feedback, from a
-    random Q based on `seed`). Arrays of more than two dimensions count as (first, product of the rest). Arrays with
-    fewer than two, or that would not shrink, are summed uncompressed together with the first factors.
+    random Q based on `seed`). Arrays of more than two dimensions count as matrices of shape (first dimension, product
+    of the rest). Arrays with fewer than two, or that would not shrink, are summed uncompressed together with the P
+    factors.
 
     Use it with a list of matrices, with one feedback for all of them, so that their factors are sent together; or with
     a DistributedOptimizer. Arrays are float32; NumPy, or torch on the CPU or a CUDA device, which then computes the
     products. Ranks agree bit for bit if their processors and libraries are the same, since every rank multiplies the
     factors itself.
 
-    bits: a budget for each element instead of `rank`, above 0 and at most 2; the name is "lowrank:0.5". Factors are
-    then quantized to three bits, and each matrix gets the rank that fits. Arrays with a side below 64, or below
-    16 / bits, take Elias(2). Arrays may also be float16 or bfloat16, and ranks agree bit for bit on any processors.
+    bits: replaces `rank` with a budget of bits per element, above 0 and at most 2; "lowrank:0.5" names
+        PowerSGD(bits=0.5). Factors are then quantized to three bits, and each matrix gets the highest rank that fits.
+        Arrays with a side below 64, or below 16 / bits, are encoded with Elias(2) instead. Arrays may also be float16
+        or bfloat16, and ranks agree bit for bit on any processors.
     """
 
     rank: int = 4
@@ -80,18 +82,20 @@ class PowerSGD(Codec):
         )
 
     def checked_inputs(self, rank: int, x: Any, out: Any, feedback: Feedback | None, op: str) -> list[Any]:
-        """Returns the arrays of x. Raises InvalidArgument unless allreduce() takes these arguments."""
+        """Returns x as a list of arrays. Raises InvalidArgument if allreduce() would not accept these arguments."""
         if op not in ("sum", "avg"):
             raise InvalidArgument(f"allreduce: rank {rank} got PowerSGD and op {op}, wanted sum or avg")
         check = _checked_float32 if self.bits is None else checked_arrays
         return check(rank, x, out, None if feedback is None else feedback.residual)[0]
 
     def allreduce(self, comm: Any, x: Any, out: Any, feedback: Feedback | None, wait: bool, **options: Any) -> Any:
-        """Runs this codec's allreduces. options: op, algo and timeout, for each of them.
+        """Reduces x into `out`, which may be x, by all-reducing first one low-rank factor and then the other.
 
-        Returns `out`, which may be x; if `wait` is False, an object whose wait() starts the second allreduce.
+        Returns `out`; or, if `wait` is False, a handle whose wait() runs the second allreduce.
+
+        options: op, algo and timeout for the allreduces.
         """
-        run = (_Run if self.bits is None else LowRankRun)(self, comm, x, out, feedback, options)
+        run = (_PowerSGDRun if self.bits is None else LowRankRun)(self, comm, x, out, feedback, options)
         return run.result() if wait else run
 
     def compresses(self, shape: tuple[int, ...]) -> bool:
@@ -106,8 +110,8 @@ class PowerSGD(Codec):
         return self.rank if len(shape) >= 2 and self.rank * (n + m) < n * m else 0
 
 
-class _Run:
-    """A pending PowerSGD allreduce, which serves as its Work. wait() starts the second of its two allreduces."""
+class _PowerSGDRun:
+    """The handle of a pending PowerSGD allreduce. The constructor starts the allreduce of P; wait() runs that of Q."""
 
     def __init__(
         self, codec: PowerSGD, comm: Any, x: Any, out: Any, feedback: Feedback | None, options: dict[str, Any]
@@ -141,20 +145,20 @@ class _Run:
             if residual is not None:
                 source += array.reshape(source.shape)
             self._matrices.append(source)
-        self._factored = [codec.compresses(array.shape) for array in inputs]
+        self._is_factored = [codec.compresses(array.shape) for array in inputs]
         factors = {} if feedback is None else feedback.factors
         # All ranks must have the same Q, so it starts anew after a membership change.
         key = f"{codec.rank}:{codec.seed}:{comm.generation}:{[a.shape for a in inputs]}"
         if factors.get("key") != key:
             loaded = [] if "key" in factors else factors.get("q", [])  # those of a checkpoint have no key
-            factors.update(key=key, q=self._first_guess(codec))
+            factors.update(key=key, q=self._random_q_factors(codec))
             for i, (q, guess) in enumerate(zip(loaded, factors["q"], strict=False)):
                 if q is not None and guess is not None and q.shape == tuple(guess.shape):
                     factors["q"][i] = self._library.like(q, guess)
         self._q: list[Any] = factors["q"]
         self._factors = factors
         parts = [
-            m @ q if factored else m for m, q, factored in zip(self._matrices, self._q, self._factored, strict=True)
+            m @ q if factored else m for m, q, factored in zip(self._matrices, self._q, self._is_factored, strict=True)
         ]
         self._p, self._p_parts = self._concatenated(parts)
 
@@ -175,7 +179,7 @@ class _Run:
         group = traced_groups.get(self._comm)
         wire_bytes = group.last_wire_bytes() if group else 0
         with self._timed_phase("decode"):
-            self._multiply(own, summed, parts)
+            self._multiply_factors(own, summed, parts)
         self._record_report(wire_bytes, _element_count(summed))
         self._done = True
 
@@ -193,19 +197,20 @@ class _Run:
 
     def _make_q(self) -> list[Any]:
         """Makes each P orthonormal, and returns this rank's factors Q."""
-        for p, factored in zip(self._p_parts, self._factored, strict=True):
+        for p, factored in zip(self._p_parts, self._is_factored, strict=True):
             if factored:
                 # The scale of P, a sum or a mean, does not matter, since it is made orthonormal.
                 p[...] = self._library.orthonormal(p)
         return [
-            m.T @ p for m, p, factored in zip(self._matrices, self._p_parts, self._factored, strict=True) if factored
+            m.T @ p for m, p, factored in zip(self._matrices, self._p_parts, self._is_factored, strict=True) if factored
         ]
 
-    def _multiply(self, own: list[Any], summed: Any, parts: list[Any]) -> None:
+    def _multiply_factors(self, own: list[Any], summed: Any, parts: list[Any]) -> None:
         """Multiplies the factors, and writes the results and residuals.
 
-        own: this rank's factors Q. summed: the all-reduced factors Q in one flat array. parts: a view of `summed` for
-        each factor.
+        own: this rank's factors Q.
+        summed: the all-reduced factors Q in one flat array.
+        parts: a view of `summed` for each factor.
         """
         # NaNs and infinities are cleared, or they would be sent in every step. All ranks see them in the same sums.
         finite = self._library.finite
@@ -213,7 +218,7 @@ class _Run:
         own_factors, sums = iter(own), iter(parts)
         for i, (matrix, p) in enumerate(zip(self._matrices, self._p_parts, strict=True)):
             result = self._outputs[i].reshape(matrix.shape)
-            if self._factored[i]:
+            if self._is_factored[i]:
                 self._q[i] = self._library.copy(next(sums))
                 if self._has_residual:
                     matrix -= p @ next(own_factors).T
@@ -242,11 +247,11 @@ class _Run:
         report = {"wire_bytes": wire_bytes, "sent": numbers, "kept": elements, "dense_payloads": 0}
         self._feedback.note({**seconds, **report})
 
-    def _first_guess(self, codec: PowerSGD) -> list[Any]:
+    def _random_q_factors(self, codec: PowerSGD) -> list[Any]:
         random = np.random.Generator(np.random.Philox(codec.seed))
         return [
             self._library.like(random.standard_normal((m.shape[1], codec.rank), np.float32), m) if factored else None
-            for m, factored in zip(self._matrices, self._factored, strict=True)
+            for m, factored in zip(self._matrices, self._is_factored, strict=True)
         ]
 
     def _concatenated(self, parts: list[Any]) -> tuple[Any, list[Any]]:
@@ -267,7 +272,11 @@ class _Run:
 
 
 def _checked_float32(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:
-    """Returns the inputs, the outputs and the flat residual. Raises InvalidArgument."""
+    """Returns the inputs, the outputs and the flat residual, as NumPy arrays or CUDA tensors.
+
+    Raises InvalidArgument unless they are contiguous float32 of matching sizes, with the residual on the same kind of
+    device as the inputs.
+    """
     inputs, outputs = ([_as_float32_array(array, rank) for array in _as_list(each)] for each in (x, out))
     if [a.shape for a in inputs] != [a.shape for a in outputs]:
         raise InvalidArgument(f"allreduce: rank {rank} got out arrays whose shapes differ from the inputs'")

@@ -1,7 +1,7 @@
-"""Residuals whose pages take memory only once they hold something.
+"""Error-feedback residuals whose memory pages are allocated only when first written.
 
-Most rows of an embedding never get a gradient. Encoders do not write to their residual, and neither do these functions.
-Arrays are NumPy's or torch's. Those on a device, or with gaps, are treated as a whole.
+Most rows of an embedding never get a gradient. Encoders and these functions leave those rows' zero pages untouched.
+Accepts NumPy arrays and torch tensors. No pages are skipped in small, non-contiguous or device arrays.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _MIN_MAPPED_BYTES = 1 << 20  # Smaller arrays are not worth a mapping of their o
 def numpy_zeros(count: int, dtype: Any = np.float32) -> np.ndarray:
     """Allocates zeros without huge pages.
 
-    np.zeros asks for those, and a single written row would commit a whole one.
+    np.zeros asks for huge pages, so writing a single row would commit a whole huge page.
     """
     size = count * np.dtype(dtype).itemsize
     if size < _MIN_MAPPED_BYTES:

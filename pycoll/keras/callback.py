@@ -1,8 +1,8 @@
 """The callback that makes all ranks see the same model and the same metrics.
 
-Its aim is the result of one process, and it reports what it cannot reproduce. Keras tells a callback neither the batch
-size, nor the other callbacks, nor what evaluate() returns. So this module wraps the model's train_step and two methods
-of CallbackList.
+It aims at the result of single-process training, and warns or raises where it cannot reproduce that. Keras tells a
+callback neither the batch size, nor the other callbacks, nor what evaluate() returns. So this module wraps the model's
+train_step and two methods of CallbackList.
 """
 
 import functools
@@ -39,20 +39,22 @@ class SyncCallback(keras.callbacks.Callback):
         self._final_callback = keras.callbacks.LambdaCallback(
             on_epoch_end=self._agree_on_stop, on_train_end=self._share_best_weights
         )
-        self._has_started = self._is_loop_open = self._evaluates_alone = False
-        self._results: metrics.Results = {}
-        self._logs: dict[str, Any] = {}
+        self._has_started = self._is_in_batch_loop = self._evaluates_alone = False
+        self._epoch_metrics: metrics.Results = {}
+        self._epoch_logs: dict[str, Any] = {}
 
     def set_model(self, model: Any) -> None:
         super().set_model(model)
-        self._held = dict(held_by(model, "model", set()))
+        self._layers_and_optimizers = dict(held_by(model, "model", set()))
         # The optimizer of compile() may be a LossScaleOptimizer around another that the model holds.
-        found = filter(None, map(wrapper_of, [*self._held.values(), getattr(model, "optimizer", None)]))
+        found = filter(
+            None, map(wrapper_of, [*self._layers_and_optimizers.values(), getattr(model, "optimizer", None)])
+        )
         self._wrappers: list[Wrapper] = list({wrapper.replicas: wrapper for wrapper in found}.values())
         if not self._wrappers:
             raise InvalidArgument("SyncCallback: got a model with a plain optimizer, wanted a DistributedOptimizer")
         self._replicas, self._comm = self._wrappers[0].replicas, self._wrappers[0].replicas.comm
-        self._has_started = self._is_loop_open = self._evaluates_alone = False
+        self._has_started = self._is_in_batch_loop = self._evaluates_alone = False
         if BACKEND == "tensorflow" and model.jit_compile and self._comm.size > 1:
             sentence = "SyncCallback: TensorFlow's XLA cannot call pycoll, so the model runs with jit_compile=False"
             warnings.warn(sentence, UserWarning, level_of_program())
@@ -65,7 +67,7 @@ class SyncCallback(keras.callbacks.Callback):
     def _build_optimizer(self) -> None:
         """Builds the optimizer now, since the TensorFlow backend would wait for the first step.
 
-        A rank may have built it already.
+        Does nothing if it is already built on this rank.
         """
         model = self.model
         own, is_standard = wrapper_of(model.optimizer), type(model).train_step is keras.Model.train_step
@@ -83,12 +85,12 @@ class SyncCallback(keras.callbacks.Callback):
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
         model = self.model
         if not self._has_started:  # By now, other callbacks have restored their checkpoints.
-            self._start(model, epoch)
+            self._start_training(model, epoch)
         for wrapper in self._wrappers if self._comm.size > 1 else ():
             wrapper.replicas.join.on_stop = functools.partial(setattr, model, "stop_training", True)
-        self._has_started = self._is_loop_open = True
+        self._has_started = self._is_in_batch_loop = True
 
-    def _start(self, model: Any, epoch: int) -> None:
+    def _start_training(self, model: Any, epoch: int) -> None:
         with self._replicas.explaining("starting to train"):
             gathered = self._comm.allgather_object((epoch, steps_of(self._wrappers[0].optimizer)))
         if odd_rank := next((rank for rank, each in enumerate(gathered) if each[0] != gathered[0][0]), 0):
@@ -97,14 +99,16 @@ class SyncCallback(keras.callbacks.Callback):
                 f"but {gathered[0][0]} on rank 0; pass fit(initial_epoch=comm.broadcast_object(epoch)), "
                 "or give BackupAndRestore to all ranks"
             )
-        layers = [each for each in self._held.values() if isinstance(each, keras.Layer)]
+        layers = [each for each in self._layers_and_optimizers.values() if isinstance(each, keras.Layer)]
         if self._comm.size > 1:
             check_losses(model)
             check_layers(self._comm, layers, is_resumed=gathered[0][1] > 0)
         self._plain_optimizers = {
-            path: x for path, x in self._held.items() if not (isinstance(x, keras.Layer) or wrapper_of(x))
+            path: x
+            for path, x in self._layers_and_optimizers.items()
+            if not (isinstance(x, keras.Layer) or wrapper_of(x))
         }
-        self._plain_steps = {path: steps_of(x) for path, x in self._plain_optimizers.items()}
+        self._plain_optimizer_start_steps = {path: steps_of(x) for path, x in self._plain_optimizers.items()}
         normalizations = [each for each in layers if isinstance(each, keras.layers.Normalization)]
         before = [x.tobytes() for each in normalizations for x in each.get_weights()]
         for wrapper in self._wrappers:
@@ -120,20 +124,20 @@ class SyncCallback(keras.callbacks.Callback):
     def _check_plain_optimizers(self) -> None:
         """Raises InvalidArgument if an optimizer that is not wrapped has taken a step."""
         for path, optimizer in self._plain_optimizers.items() if self._comm.size > 1 else ():
-            if steps_of(optimizer) != self._plain_steps[path]:
+            if steps_of(optimizer) != self._plain_optimizer_start_steps[path]:
                 raise InvalidArgument(
                     f"SyncCallback: {path} is a plain optimizer, so the ranks' weights differ; wrap it in "
                     "DistributedOptimizer"
                 )
 
     def _end_training_loop(self) -> None:
-        self._is_loop_open, model = False, self.model
+        self._is_in_batch_loop, model = False, self.model
         idle_steps = self._finish_with_others(model) if self._comm.size > 1 else 0
         for wrapper in self._wrappers:
             wrapper.synchronize(model.trainable_weights, model.non_trainable_weights, idle_steps)
         self._check_plain_optimizers()
         with self._replicas.explaining("at the end of an epoch"):
-            self._results = metrics.combine(model, self._comm, may_be_same=False)
+            self._epoch_metrics = metrics.combine(model, self._comm, may_be_same=False)
 
     def _finish_with_others(self, model: Any) -> int:
         """Takes zero-gradient steps until all ranks have ended the epoch, and returns the number of such steps.
@@ -161,7 +165,7 @@ class SyncCallback(keras.callbacks.Callback):
         return steps
 
     def on_test_begin(self, logs: Any = None) -> None:
-        if self._is_loop_open:
+        if self._is_in_batch_loop:
             self._end_training_loop()
         elif not self._has_started and self._comm.size > 1:
             self._evaluates_alone = not self._replicas.all_evaluate()
@@ -174,13 +178,13 @@ class SyncCallback(keras.callbacks.Callback):
                 metrics.merge_logs(self._comm, logs, metrics.combine(self.model, self._comm, may_be_same=True))
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        if self._is_loop_open:
+        if self._is_in_batch_loop:
             self._end_training_loop()
-        model, self._logs = self.model, {} if logs is None else logs
+        model, self._epoch_logs = self.model, {} if logs is None else logs
         rate = float(keras.ops.convert_to_numpy(getattr(model.optimizer, "learning_rate", 0.0)))
         with self._replicas.explaining("at the end of an epoch"):
             gathered = self._comm.allgather_object((f"{rate:.6g}", getattr(model, "stop_training", False)))
-            metrics.merge_logs(self._comm, self._logs, self._results)
+            metrics.merge_logs(self._comm, self._epoch_logs, self._epoch_metrics)
         if odd_rank := next((rank for rank, each in enumerate(gathered) if each[0] != gathered[0][0]), 0):
             raise MismatchError(
                 f"SyncCallback: the learning rate is {gathered[odd_rank][0]} on rank {odd_rank}, "
@@ -191,12 +195,13 @@ class SyncCallback(keras.callbacks.Callback):
     def on_train_end(self, logs: Any = None) -> None:
         self._has_started = False
         if logs:
-            logs.update({name: self._logs[name] for name in logs.keys() & self._logs.keys()})
+            logs.update({name: self._epoch_logs[name] for name in logs.keys() & self._epoch_logs.keys()})
 
     def _agree_on_stop(self, epoch: int, logs: Any) -> None:
-        """Stops all ranks if any has stopped.
+        """Sets model.stop_training on all ranks if any rank has set it.
 
-        It runs after the other callbacks, so it also keeps ranks from reading a file that another is still writing.
+        It runs after the other callbacks, so it also keeps a rank from reading a file that another rank is still
+        writing.
         """
         with self._replicas.explaining("at the end of an epoch"):
             self.model.stop_training = any(self._comm.allgather_object(self.model.stop_training))
@@ -212,7 +217,7 @@ class SyncCallback(keras.callbacks.Callback):
 def _patch_callback_lists() -> None:
     """Patches CallbackList, so that SyncCallback sees the other callbacks and can change what evaluate() returns.
 
-    Keras tells a callback nothing of the others, and gives it only a copy of those logs.
+    Keras tells a callback nothing of the other callbacks, and gives it only a copy of the logs that evaluate() returns.
     """
     lists = keras.callbacks.CallbackList
     set_model, on_test_end = lists.set_model, lists.on_test_end

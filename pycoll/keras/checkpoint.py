@@ -1,4 +1,7 @@
-"""Saves and loads a GradientMean in a Keras checkpoint. Keras ignores the entry if the optimizer is not wrapped."""
+"""Saves and loads pycoll's per-rank optimizer state (a GradientMean) as an extra entry of a Keras checkpoint.
+
+Keras ignores that entry when it loads into an optimizer that is not distributed.
+"""
 
 import warnings
 from collections.abc import Callable
@@ -57,9 +60,9 @@ def state_of(mean: GradientMean, comm: Communicator) -> State:
 
 
 def load(mean: GradientMean, comm: Communicator, state: State, sizes: list[int]) -> bool:
-    """Loads the state, and returns whether it is this rank's own, with which training continues exactly.
+    """Loads checkpoint state into `mean`. Returns True if it is this rank's own, so that training continues exactly.
 
-    sizes: those of the trained variables, or empty if they are not yet known.
+    sizes: the element counts of the trained variables, or empty if they are not yet known.
     """
     check_version(CALLER, "the checkpoint's entry 'pycoll'", int(state["version"]), VERSION)
     entry = {

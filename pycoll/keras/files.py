@@ -21,7 +21,7 @@ _PATH_ATTRIBUTES[callbacks.BackupAndRestore] = "backup_dir"
 
 
 def leave_one_writer(comm: Communicator, callback_list: list[Any]) -> None:
-    """Replaces each callback whose file a lower rank also writes with one that does not write it. Collective.
+    """Disables the writing of each callback in the list whose file a lower rank also writes. Collective.
 
     The same path may name different folders on different hosts, and each folder then needs its own file. Temporary
     marker files show which ranks share a folder.

@@ -1,4 +1,4 @@
-"""Averages a step's gradients as NumPy arrays. A key is the position of a variable among the optimizer's."""
+"""Averages a step's gradients as NumPy arrays. Dict keys are indices into the optimizer's trained variables."""
 
 import itertools
 import math
@@ -48,7 +48,7 @@ class NumpyLayout:
 class GradientMean:
     """Averages the gradients over the ranks.
 
-    It holds all that differs between them: residuals, accumulated gradients, and the state of error reset.
+    It holds all the state that differs between ranks: residuals, accumulated gradients, and the state of error reset.
     """
 
     def __init__(self, codec: Any, error_reset: bool) -> None:
@@ -94,7 +94,11 @@ class GradientMean:
     def average(self, gradients: Arrays, means: Arrays, scale: float, *, is_update: bool) -> None:
         """Writes the ranks' mean gradients to `means`.
 
-        Between updates it writes zeros, and accumulates instead of Keras.
+        With gradient accumulation, a step that is no update (`is_update` is False) only adds the gradients to
+        `accumulated` and writes zeros, so Keras's own accumulators get nothing. Under error reset, `means` gets this
+        rank's own gradients.
+
+        scale: the loss scale by which the gradients are multiplied.
         """
         self.is_common = False
         if (change := scale / (self.store.scale or 1.0)) != 1:
@@ -165,7 +169,10 @@ class GradientMean:
         return work._replace(senders=senders_of(self._comm), allows_error_reset=allows_error_reset, is_compiled=True)
 
     def average_rows(self, indices: np.ndarray, rows: np.ndarray, length: int) -> tuple[np.ndarray, np.ndarray]:
-        """Returns the mean of an embedding's sparse gradients, with each row once. `length` is its number of rows."""
+        """Averages an embedding's sparse gradient over ranks. Returns unique row indices and their mean rows.
+
+        length: the number of rows in the whole embedding table.
+        """
         indices, rows = _merge_duplicate_rows(indices, rows)
         counts = self._comm.allgather(np.array([len(indices)])).tolist()
         if sum(counts) > 2 * length:  # An all-reduce of the whole table sends less.
@@ -180,7 +187,7 @@ class GradientMean:
         return _merge_duplicate_rows(indices, all_rows.reshape(len(indices), *rows.shape[1:]) / self._comm.size)
 
     def share(self) -> None:
-        """Averages the residuals and accumulated gradients, so that any one rank's checkpoint has them all.
+        """Averages the residuals and accumulated gradients over ranks, so that one rank's checkpoint suffices for all.
 
         Collective.
         """

@@ -13,9 +13,9 @@ from ..errors import InvalidArgument, MismatchError
 
 
 def held_by(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, Any]]:
-    """Yields each layer and optimizer once with its path, also within lists and dicts.
+    """Yields (attribute path, object) once for each layer and optimizer in `value`, also within lists and dicts.
 
-    Keras has no public API for it.
+    Keras has no public API for this.
     """
     is_layer = isinstance(value, keras.Layer)
     if id(value) in seen or not (is_layer or isinstance(value, (keras.Optimizer, list, tuple, dict))):
@@ -36,7 +36,7 @@ def warn(sentence: str) -> None:
 def check_layers(comm: Communicator, layers: list[Any], *, is_resumed: bool) -> None:
     """Refuses synchronized BatchNorm, and layers that the ranks have adapted to different data. Collective.
 
-    A Normalization only causes a warning, since all ranks take rank 0's.
+    A differently adapted Normalization layer only causes a warning, since all ranks take rank 0's statistics.
     """
     adapted = [layer for layer in layers if hasattr(layer, "adapt")]
     gathered = comm.allgather_object([zlib.crc32(repr(_adapted_state(layer)).encode()) for layer in adapted])

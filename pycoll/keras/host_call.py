@@ -1,4 +1,4 @@
-"""Calls a function of NumPy arrays from within a training step, compiled or not. Tensors of a GPU are copied."""
+"""Calls a function on NumPy arrays from within a training step, compiled or not. GPU tensors are copied to the host."""
 
 import math
 import sys
@@ -60,20 +60,20 @@ class HostCall:
 
     def __call__(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
         if BACKEND == "tensorflow":
-            return self._from_tensorflow(function, inputs, specs)
+            return self._call_from_tensorflow(function, inputs, specs)
         if is_traced(inputs):
-            return self._from_jax(function, inputs, specs)
+            return self._call_from_jax(function, inputs, specs)
         if BACKEND == "jax":  # It may still read an array after it has dropped it.
             outputs = [np.empty(*spec) for spec in specs]
             function([np.asarray(x) for x in inputs], outputs)
             return [keras.ops.convert_to_tensor(y) for y in outputs]
         import torch
 
-        outputs = self._outputs(specs)
+        outputs = self._allocate_outputs(specs)
         function([x.detach().cpu().numpy() for x in inputs], outputs)
         return [torch.from_numpy(y).to(inputs[0].device) for y in outputs]
 
-    def _outputs(self, specs: list[Spec]) -> list[np.ndarray]:
+    def _allocate_outputs(self, specs: list[Spec]) -> list[np.ndarray]:
         outputs = []
         for i, (shape, dtype) in enumerate(specs):
             nbytes = math.prod(shape) * np.dtype(dtype).itemsize
@@ -84,12 +84,12 @@ class HostCall:
             self._buffers[i] = memory, weakref.ref(outputs[-1])
         return outputs
 
-    def _from_tensorflow(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
+    def _call_from_tensorflow(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
         import tensorflow as tf
 
         @tf.autograph.experimental.do_not_convert
         def run(*tensors: Any) -> list[Any]:
-            outputs = self._outputs(specs)
+            outputs = self._allocate_outputs(specs)
             function([np.asarray(x) for x in tensors], outputs)
             take = tf.experimental.dlpack.from_dlpack
             return [tf.constant(y.copy()) if y.nbytes < _MIN_ZERO_COPY_BYTES else take(y.__dlpack__()) for y in outputs]
@@ -99,7 +99,7 @@ class HostCall:
             results = tf.py_function(run, inputs, [dtype for _, dtype in specs], name="pycoll_needs_jit_compile_False")
         return [tf.ensure_shape(y, shape) for y, (shape, _) in zip(results, specs, strict=True)]
 
-    def _from_jax(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
+    def _call_from_jax(self, function: Function, inputs: list[Any], specs: list[Spec]) -> list[Any]:
         import jax
         from jax.experimental.buffer_callback import buffer_callback
 

@@ -1,9 +1,9 @@
 """Lets ranks with fewer batches, or one that stops, finish an epoch with the others, as torch's Join does.
 
-Every step begins with one short message, in which each rank gives its batch size. A rank that has left its loop gives
-0, and takes the step with zero gradients. The epoch is over when all give 0. The ranks cannot count their
-batches in advance, since a generator has no length and any callback may stop. After an epoch with such idle steps, they
-broadcast the weights and optimizer state that differ in their last bits.
+Every step begins with a small allreduce of the ranks' batch sizes. A rank that has left its training loop reports 0,
+and takes an idle step, with zero gradients. The epoch is over when all ranks report 0. The ranks cannot count their
+batches in advance, since a generator has no length and any callback may stop training. After an epoch with idle steps,
+the ranks broadcast any weights and optimizer state that have come to differ in their last bits.
 """
 
 from collections.abc import Callable
@@ -38,9 +38,9 @@ class Join:
             self.batch_size = size
 
     def announce(self, size: int, *, stops: bool = False) -> Any:
-        """Starts the step's allreduce.
+        """Starts the allreduce of this step's batch sizes and stop requests, and returns its Work.
 
-        Its result is the largest batch size, the negated smallest, and whether any rank stops.
+        Its result is [largest batch size, -smallest batch size, whether any rank stops].
         """
         return self._comm.allreduce(np.array([size, -size, stops], np.int64), "max", wait=False)
 
@@ -49,10 +49,11 @@ class Join:
         self.on_stop = self._work = None
 
     def weight(self, size: int, *, is_overlapped: bool) -> float:
-        """Returns the factor for this rank's gradient that makes the ranks' mean that of the whole batch.
+        """Returns the weight of this rank's gradient, so that the mean over ranks is the global batch's gradient.
 
-        is_overlapped: the step must not wait for other ranks, as under error reset. The factor is then 1, and stop
-        requests are read from the previous step's allreduce.
+        size: this rank's batch size.
+        is_overlapped: the step must not wait for other ranks, as under error reset. The weight is then 1, and stop
+            requests are read from the previous step's allreduce.
         """
         self.has_idle_ranks = False
         if self.on_stop is None:
@@ -72,7 +73,7 @@ class Join:
 
 
 def note_batch_sizes(model: Any, joins: list[Join]) -> None:
-    """Wraps the model's train_step, since an optimizer does not see the batch."""
+    """Wraps the model's train_step so that it tells `joins` each batch's size, which an optimizer does not see."""
     if getattr(model.train_step, "joins", None) == joins:
         return
     step = getattr(model.train_step, "plain", model.train_step)

@@ -22,7 +22,7 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
     variables = list({id(x): x for metric in model.metrics for x in metric.variables}.values())
     values = [keras.ops.convert_to_numpy(x) for x in variables]
     flat = np.concatenate([np.empty(0), *(x.ravel() for x in values)])
-    own, checksums = _results(model), comm.allgather_object(zlib.crc32(flat.data))
+    own, checksums = _metric_results(model), comm.allgather_object(zlib.crc32(flat.data))
     if flat.size and not (may_be_same and len(set(checksums)) == 1):
         sums = np.split(comm.allreduce(flat), np.cumsum([x.size for x in values])[:-1])
         overwritten = {id(x): metric for metric in assigning_metrics(model.metrics) for x in metric.variables}
@@ -35,13 +35,14 @@ def combine(model: Any, comm: Communicator, *, may_be_same: bool) -> Results:
                     'make its variables with add_variable(aggregation="mean") to get the mean of the ranks\' values'
                 )
             variable.assign(total.reshape(value.shape).astype(value.dtype))
-    return {name: (own[name], value) for name, value in _results(model).items()}
+    return {name: (own[name], value) for name, value in _metric_results(model).items()}
 
 
 def assigning_metrics(held: Any) -> list[Any]:
-    """Returns the metrics that assign and never add, such as a maximum. Keras declares their variables as sums too.
+    """Returns the metrics in `held` whose update_state overwrites their variables and never adds, such as a maximum.
 
-    It reads the bytecode of update_state, because a call with made-up data could have side effects.
+    Keras declares such variables as sums too. This function inspects the bytecode of update_state, because a call with
+    made-up data could have side effects.
     """
     metrics = [each for each in keras.tree.flatten(held) if isinstance(each, keras.Metric)]
     found = [inner for metric in metrics for inner in assigning_metrics(getattr(metric, "metrics", []))]
@@ -53,7 +54,7 @@ def assigning_metrics(held: Any) -> list[Any]:
     return found
 
 
-def _results(model: Any) -> dict[str, Any]:
+def _metric_results(model: Any) -> dict[str, Any]:
     found = {name: keras.ops.convert_to_numpy(x) for name, x in model.get_metrics_result().items()}
     return {name: x if x.ndim else float(x) for name, x in found.items()}
 

@@ -1,4 +1,4 @@
-"""Makes a Keras optimizer average its gradients. Its class stays, so a saved model loads without pycoll."""
+"""Makes a Keras optimizer average its gradients. It keeps its class, so a saved model loads without pycoll."""
 
 import functools
 import sys
@@ -26,7 +26,7 @@ from .host_call import BACKEND, HostCall, bits_of, cond, is_traced, spec_of
 from .replicas import Replicas, name_of
 
 _OLDEST = "3.10"
-_METHODS = ("build", "apply", "stateless_apply", "finalize_variable_values")
+_REPLACED_METHODS = ("build", "apply", "stateless_apply", "finalize_variable_values")
 _LossScale = keras.optimizers.LossScaleOptimizer
 
 
@@ -108,14 +108,14 @@ def _tf() -> Any:
 
 
 class Wrapper:
-    """Replaces the optimizer's methods in _METHODS with its own, which average gradients and call the originals.
+    """Replaces a Keras optimizer's _REPLACED_METHODS with versions that average gradients and call the originals.
 
-    is_built_elsewhere: only some ranks' optimizers were built when they were wrapped, as when rank 0 has loaded one.
-    Building the others cannot be collective then.
+    is_built_elsewhere: only some ranks' optimizers were built when they were wrapped, as when only rank 0 has loaded a
+        checkpoint. build() on the remaining ranks must then not communicate.
     """
 
     def __init__(self, replicas: Replicas, optimizer: Any, *, is_built_elsewhere: bool) -> None:
-        self.replicas, self._mean, self._comm = replicas, replicas.mean, replicas.comm
+        self.replicas, self._gradient_mean, self._comm = replicas, replicas.mean, replicas.comm
         self.trained: list[Any] = []  # the optimizer's variables, if it was not built before
         self.model: Any = None  # SyncCallback sets it.
         self._has_started = self.has_stepped = False
@@ -123,13 +123,15 @@ class Wrapper:
         # These are the last step's kinds of gradients, and whether it ran eagerly.
         self._last_step: tuple[dict[int, str], bool] = {}, True
         self._handled_exception: BaseException | None = None  # The program may train within an `except` block.
-        self._checks, self._weight = on_divergence() != "off", 1.0
-        self._steps_before = steps_of(optimizer) if optimizer.built else None
-        self._before_update, self._after_update = HostCall(), HostCall()
-        self.optimizer, self._original = optimizer, {name: getattr(optimizer, name) for name in _METHODS}
-        for name in _METHODS:
+        self._checks_divergence, self._batch_weight = on_divergence() != "off", 1.0
+        self._steps_when_wrapped = steps_of(optimizer) if optimizer.built else None
+        self._host_call_before_update, self._host_call_after_update = HostCall(), HostCall()
+        self.optimizer, self._originals = optimizer, {name: getattr(optimizer, name) for name in _REPLACED_METHODS}
+        for name in _REPLACED_METHODS:
             setattr(
-                optimizer, name, getattr(self, name) if self._comm.size > 1 or name == "build" else self._original[name]
+                optimizer,
+                name,
+                getattr(self, name) if self._comm.size > 1 or name == "build" else self._originals[name],
             )
         if BACKEND == "torch" and self._comm.size > 1:
             optimizer.apply = sys.modules["torch"].compiler.disable(self.apply)
@@ -148,9 +150,9 @@ class Wrapper:
         self.replicas.synchronize(self.trained or trainable, others, self.optimizer.variables, idle_steps)
 
     def take_idle_step(self, answer: np.ndarray, trainable: Sequence[Any]) -> None:
-        """Takes a step of zero gradients, with the collectives of this rank's last step.
+        """Takes a step with zero gradients on a rank that has no batch left, using the collectives of its last step.
 
-        `answer` is from Join.announce().
+        answer: the result of this step's Join.announce().
         """
         (kinds, is_eager), variables = self._last_step, self.trained or trainable
         makers = {"none": lambda _: None, "dense": lambda x: None if is_eager else ops.zeros(*spec_of(x))}
@@ -178,9 +180,9 @@ class Wrapper:
 
     def build(self, variables: Sequence[Any]) -> None:
         if self.optimizer.built:
-            return self._original["build"](variables)
+            return self._originals["build"](variables)
         with self._inside_optimizer():
-            self._original["build"](variables)
+            self._originals["build"](variables)
         self.optimizer.built, self.trained = True, list(variables)
         self.replicas.set_sizes(self.trained)
         if not (self.replicas.is_inside or self.is_built_elsewhere):
@@ -190,7 +192,7 @@ class Wrapper:
 
     def apply(self, grads: Sequence[Any], trainable_variables: Sequence[Any] | None = None) -> None:
         if self.replicas.is_inside or not len(grads):
-            return self._original["apply"](grads, trainable_variables)
+            return self._originals["apply"](grads, trainable_variables)
         variables = self.trained if trainable_variables is None else list(trainable_variables)
         if variables and not self.optimizer.built:
             self.build(variables)
@@ -208,10 +210,10 @@ class Wrapper:
             self._has_started = not is_traced(grads)
         means, resets = self._average(dict(zip(keys, grads, strict=True)), self.trained, self.optimizer.variables)
         with self._inside_optimizer():
-            self._original["apply"](means, trainable_variables)
+            self._originals["apply"](means, trainable_variables)
 
         def correct() -> None:
-            for variable, correction in zip(self.trained, self._corrections(self.trained), strict=True):
+            for variable, correction in zip(self.trained, self._reset_corrections(self.trained), strict=True):
                 variable.assign_add(correction)
 
         if resets is not None and BACKEND == "jax":  # An assignment would take effect when its branch is traced.
@@ -224,7 +226,7 @@ class Wrapper:
 
     def stateless_apply(self, optimizer_variables: Any, grads: Any, trainable_variables: Any) -> Any:
         if self.replicas.is_inside:
-            return self._original["stateless_apply"](optimizer_variables, grads, trainable_variables)
+            return self._originals["stateless_apply"](optimizer_variables, grads, trainable_variables)
         if self.is_built_elsewhere and not (self._has_started or self.has_stepped):
             raise MismatchError(
                 f"{CALLER}: only some ranks have loaded the optimizer; add callbacks=[pycoll.keras.SyncCallback()] to "
@@ -232,7 +234,7 @@ class Wrapper:
             )
         means, resets = self._average(dict(enumerate(grads)), trainable_variables, optimizer_variables)
         with self._inside_optimizer():
-            weights, state = self._original["stateless_apply"](optimizer_variables, means, trainable_variables)
+            weights, state = self._originals["stateless_apply"](optimizer_variables, means, trainable_variables)
         return weights if resets is None else self._corrected_weights(weights, resets), state
 
     def finalize_variable_values(self, var_list: Sequence[Any]) -> None:
@@ -243,13 +245,13 @@ class Wrapper:
         if self.replicas.error:  # JAX has wrapped it in another type.
             raise self.replicas.error
         with self._inside_optimizer():
-            self._original["finalize_variable_values"](var_list)
+            self._originals["finalize_variable_values"](var_list)
         if self.replicas.is_inside:
             return
         # A fit() that fails calls it too.
         if BACKEND == "jax" and sys.exc_info()[1] not in (None, self._handled_exception):
             return
-        if not self.has_stepped and self._steps_before not in (None, steps_of(self.optimizer)):
+        if not self.has_stepped and self._steps_when_wrapped not in (None, steps_of(self.optimizer)):
             raise Error(
                 f"{CALLER}: it has stepped without averaging; compile the model again after wrapping its optimizer"
             )
@@ -260,7 +262,7 @@ class Wrapper:
 
         The second value is None if the optimizer never uses error reset.
         """
-        optimizer, mean = self.optimizer, self._mean
+        optimizer, mean = self.optimizer, self._gradient_mean
         inner = getattr(optimizer, "inner_optimizer", optimizer)
         values = dict(zip(map(id, optimizer.variables), state, strict=True))
         iteration = ops.convert_to_tensor(values[id(inner.variables[0])])  # `iterations` counts only updates.
@@ -284,7 +286,7 @@ class Wrapper:
         dense, results = {}, dict.fromkeys(given)
         for key, gradient in given.items():
             if kinds[key] != "sparse" and (gradient is not None or is_eager):
-                dense[key] = _widen(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
+                dense[key] = _cast_for_numpy(ops.zeros(*spec_of(weights[key])) if gradient is None else gradient)
 
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
             # The step that was traced last may be another.
@@ -292,9 +294,9 @@ class Wrapper:
             step, scale, sums = int(inputs[0]), float(inputs[1]), inputs[2]
             gradients, means = dict(zip(dense, inputs[4:], strict=True)), dict(zip(dense, outputs[1:], strict=True))
             with self.replicas.explaining(f"in step {step}"):
-                self._weight = join.weight(int(inputs[3]), is_overlapped=bool(mean.reset.shared))
-            if self._weight != 1:
-                gradients = {key: np.asarray(x * x.dtype.type(self._weight)) for key, x in gradients.items()}
+                self._batch_weight = join.weight(int(inputs[3]), is_overlapped=bool(mean.reset.shared))
+            if self._batch_weight != 1:
+                gradients = {key: np.asarray(x * x.dtype.type(self._batch_weight)) for key, x in gradients.items()}
             steps = inner.gradient_accumulation_steps or 1
             may_skip = inner is not optimizer and (bool(mean.compression) or steps > 1 or mean.resets)
             if self._agree_to_skip(step, sums, is_used if is_eager else None, gradients if may_skip else None):
@@ -311,7 +313,7 @@ class Wrapper:
         sums = cond(iteration % INTERVAL == 0, checksums, lambda: ops.zeros((len(weights), 3), "int32"))
         specs = [((), "int32"), *map(spec_of, dense.values())]
         size = ops.convert_to_tensor(join.batch_size)
-        resets, *means = self._before_update(on_host, [iteration, scale, sums, size, *dense.values()], specs)
+        resets, *means = self._host_call_before_update(on_host, [iteration, scale, sums, size, *dense.values()], specs)
         for key in (key for key, kind in kinds.items() if kind == "sparse"):  # They need the weight of that call.
             results[key] = self._average_slices(given[key], weights[key].shape)
         results |= {key: ops.cast(each, spec_of(weights[key])[1]) for key, each in zip(dense, means, strict=True)}
@@ -321,9 +323,10 @@ class Wrapper:
     def _agree_to_skip(self, step: int, sums: np.ndarray, is_used: np.ndarray | None, gradients: Any) -> bool:
         """Returns whether `gradients` overflow on any rank, in which case all ranks skip the step.
 
-        The same allreduce compares the weights' checksums `sums`, and sets `is_used` where any rank has a gradient.
+        The same allreduce compares the weights' checksums `sums` when a check is due, and sets is_used[i] if any rank
+        has a gradient for variable i.
         """
-        is_due = step % INTERVAL == 0 and not self._mean.reset.shared and self._checks
+        is_due = step % INTERVAL == 0 and not self._gradient_mean.reset.shared and self._checks_divergence
         is_due &= not self.replicas.join.has_idle_ranks  # Their last bits may differ until the epoch's end.
         if not is_due and is_used is None and gradients is None:
             return False
@@ -341,9 +344,11 @@ class Wrapper:
         return bool(message[len(extremes)])
 
     def _check_rounding(self, gathered: np.ndarray) -> None:
-        """Raises MismatchError if the ranks' fingerprints differ by more than rounding.
+        """Raises MismatchError if the ranks' weights differ by more than rounding.
 
-        The epoch's end repairs differences from rounding.
+        Smaller differences are repaired at the end of the epoch.
+
+        gathered: the _fingerprint() of each variable on each rank.
         """
         names = list(map(name_of, self.trained)) or [f"variable {i}" for i in range(gathered.shape[1])]
         is_16_bit = any("16" in spec_of(variable)[1] for variable in self.trained)
@@ -358,9 +363,9 @@ class Wrapper:
     def _average_slices(self, gradient: Any, shape: Sequence[int]) -> Any:
         def on_host(indices: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
             with self.replicas.explaining("averaging a sparse gradient"):
-                return self._mean.average_rows(indices, rows * rows.dtype.type(self._weight), shape[0])
+                return self._gradient_mean.average_rows(indices, rows * rows.dtype.type(self._batch_weight), shape[0])
 
-        tf, inputs = _tf(), [ops.cast(gradient.indices, "int64"), _widen(gradient.values)]
+        tf, inputs = _tf(), [ops.cast(gradient.indices, "int64"), _cast_for_numpy(gradient.values)]
         indices, rows = tf.numpy_function(on_host, inputs, [x.dtype for x in inputs])
         rows = tf.cast(tf.ensure_shape(rows, (None, *shape[1:])), gradient.dtype)
         indices = tf.cast(tf.ensure_shape(indices, (None,)), gradient.indices.dtype)
@@ -368,17 +373,17 @@ class Wrapper:
 
     def _corrected_weights(self, weights: Sequence[Any], resets: Any) -> Any:
         def corrected() -> list[Any]:
-            return [x + correction for x, correction in zip(weights, self._corrections(weights), strict=True)]
+            return [x + correction for x, correction in zip(weights, self._reset_corrections(weights), strict=True)]
 
         return cond(resets, corrected, lambda: list(weights))
 
-    def _corrections(self, weights: Sequence[Any]) -> list[Any]:
+    def _reset_corrections(self, weights: Sequence[Any]) -> list[Any]:
         def on_host(inputs: list[np.ndarray], outputs: list[np.ndarray]) -> None:
             with self.replicas.explaining("in a step"):
-                self._mean.reset.advance(self._mean.reset_codec, inputs, outputs)
+                self._gradient_mean.reset.advance(self._gradient_mean.reset_codec, inputs, outputs)
 
         inputs = [ops.cast(ops.convert_to_tensor(x), "float32") for x in weights]
-        outputs = self._after_update(on_host, inputs, list(map(spec_of, inputs)))
+        outputs = self._host_call_after_update(on_host, inputs, list(map(spec_of, inputs)))
         return [ops.cast(y, spec_of(x)[1]) for x, y in zip(weights, outputs, strict=True)]
 
 
@@ -387,7 +392,7 @@ def steps_of(optimizer: Any) -> int:
 
 
 def _fingerprint(x: Any) -> Any:
-    """Returns a tensor's checksum, sum and norm as int32 bits. The last two tell rounding from real divergence."""
+    """Returns a tensor's checksum, sum and norm as int32 bits. Sum and norm distinguish rounding from divergence."""
     x = ops.cast(ops.convert_to_tensor(x), "float32")
     return ops.stack([ops.cast(ops.sum(bits_of(x)), "int32"), bits_of(ops.sum(x)), bits_of(ops.sqrt(ops.sum(x * x)))])
 
@@ -397,6 +402,6 @@ def _variable_id(variable: Any) -> int:
     return id(variable.value if BACKEND == "tensorflow" and isinstance(variable, keras.Variable) else variable)
 
 
-def _widen(x: Any) -> Any:
+def _cast_for_numpy(x: Any) -> Any:
     """Casts to float32, unless the tensor is float64, since NumPy cannot exchange bfloat16 with the frameworks."""
     return ops.convert_to_tensor(x) if spec_of(x)[1] == "float64" else ops.cast(ops.convert_to_tensor(x), "float32")

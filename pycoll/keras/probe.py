@@ -1,4 +1,4 @@
-"""Tests for `pycoll doctor` that a compiled step of the installed Keras can call pycoll."""
+"""The check by which `pycoll doctor` tests that a compiled step of the installed Keras can call pycoll."""
 
 import sys
 

@@ -41,7 +41,7 @@ class Replicas:
         self.is_inside = False  # The optimizer is calling itself, or the one that it holds.
         self.is_rounded = False  # The replica check has found that the ranks' weights differ by rounding.
         self.error: Error | None = None
-        self._has_own_state = False
+        self._has_loaded_own_state = False
         self._sizes: list[int] = []  # of the trained variables, once they are known
         self._pending_state: checkpoint.State | None = None  # This was loaded before the sizes were known.
 
@@ -85,19 +85,25 @@ class Replicas:
         return self._pending_state or checkpoint.state_of(self.mean, self.comm) | {"sizes": self._sizes}
 
     def load(self, state: checkpoint.State) -> None:
-        self._has_own_state = checkpoint.load(self.mean, self.comm, state, self._sizes)
+        self._has_loaded_own_state = checkpoint.load(self.mean, self.comm, state, self._sizes)
         self._pending_state = None if self._sizes else state
 
     def set_sizes(self, trained: Sequence[Any]) -> None:
-        """Records the trained variables' sizes, and loads any pending state. Residuals fit only the same variables."""
+        """Records the trained variables' sizes, and loads a checkpoint state that was waiting for them.
+
+        The sizes show whether the saved residuals belong to the same variables.
+        """
         self._sizes = [math.prod(variable.shape) for variable in trained]
         if self._pending_state:
             self.load(self._pending_state)
 
     def start(self, variables: Sequence[Any]) -> None:
-        """Broadcasts rank 0's variables, unless all ranks resume error reset, where each keeps its own values."""
+        """Broadcasts rank 0's variables at the start of training.
+
+        If all ranks resume error reset from their own checkpoints, each keeps its own values instead.
+        """
         comm, mean = self.comm, self.mean
-        own = mean.store.step, mean.reset.step, self._has_own_state and bool(mean.reset.shared)
+        own = mean.store.step, mean.reset.step, self._has_loaded_own_state and bool(mean.reset.shared)
         with self.explaining("starting to train"):
             gathered = comm.allgather_object(own)
         with agreement(comm, CALLER) as facts:
@@ -114,10 +120,12 @@ class Replicas:
             mean.auto.restart()
 
     def synchronize(self, trained: Sequence[Any], others: Sequence[Any], state: Sequence[Any], idle_steps: int) -> None:
-        """Makes the ranks' models equal after an epoch, by averaging `others` and the updates that are still unsent.
+        """Makes the ranks' models equal after an epoch, by averaging `others` and any updates that are still unsent.
 
-        others: the non-trainable variables, such as running statistics. state: the optimizer's variables. idle_steps:
-        the steps that this rank took without a batch, which are not compiled and may round differently.
+        others: the non-trainable variables, such as running statistics.
+        state: the optimizer's variables.
+        idle_steps: the number of steps that this rank took without a batch. They are not compiled, and may round
+            differently.
         """
         mean = self.mean
         for variable in trained[:1]:  # JAX may still be running the last step.
@@ -133,12 +141,12 @@ class Replicas:
                 mean.reset.restart([keras.ops.convert_to_numpy(variable) for variable in trained])
             if not all(commons):
                 mean.share()
-        self._has_own_state = self.is_rounded = False
+        self._has_loaded_own_state = self.is_rounded = False
 
     def equalize(self, variables: Sequence[Any], *, root: int | None) -> None:
-        """Sets the variables to the root's values, or without a root to their means.
+        """Sets the variables to their values on rank `root`, or, if `root` is None, to their means over ranks.
 
-        Only those that differ are sent.
+        Only variables that differ between ranks are sent. Without a root, non-float variables take rank 0's values.
         """
         sums = np.array(
             [zlib.crc32(_to_numpy(variable).reshape(-1).view(np.uint8).data) for variable in variables], np.int64

@@ -54,14 +54,14 @@ def load(folder: Path, replica: Replica, scheduler: Any) -> None:
     """Loads what save() or a plain Trainer has written. If one rank fails, all raise. Collective."""
     optimizer = replica.optimizer
     with agreement(replica.comm, _CALLER) as facts:
-        saved, is_whole = _read_ranks(folder, replica)
+        saved, is_whole = _read_rank_files(folder, replica)
         facts["the optimizer that saved the checkpoint"] = kind = saved[0].get("kind") if saved else None
     are_whole = all(replica.comm.allgather_object(is_whole))
     with agreement(replica.comm, _CALLER):
         if kind != type(optimizer).__name__:
-            _load_plain(folder, replica, f"the state of a {kind}" if kind else "no state of pycoll's")
+            _load_plain_state(folder, replica, f"the state of a {kind}" if kind else "no state of pycoll's")
         elif are_whole or not isinstance(optimizer, ShardedOptimizer):
-            _load_own(folder, replica, saved)
+            _load_pycoll_state(folder, replica, saved)
         else:  # optimizer.pt has all that the missing shards had, except residuals.
             optimizer.load_state_dict(_read(folder / OPTIMIZER_NAME, replica))
             if "pycoll" in saved[0].part("optimizer").state:
@@ -71,7 +71,7 @@ def load(folder: Path, replica: Replica, scheduler: Any) -> None:
             scheduler.load_state_dict(_read(folder / SCHEDULER_NAME, replica))
 
 
-def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
+def _load_pycoll_state(folder: Path, replica: Replica, saved: list[Entries]) -> None:
     optimizer = replica.optimizer
     plain = _read(folder / OPTIMIZER_NAME, replica) if isinstance(optimizer, DistributedOptimizer) else {}
     states: Any = [{**plain, **each.part("optimizer").state} for each in saved]
@@ -81,7 +81,7 @@ def _load_own(folder: Path, replica: Replica, saved: list[Entries]) -> None:
     optimizer.load_state_dict(states if len(states) > 1 else states[0])
 
 
-def _load_plain(folder: Path, replica: Replica, found: str) -> None:
+def _load_plain_state(folder: Path, replica: Replica, found: str) -> None:
     optimizer, rank = replica.optimizer, replica.comm.rank
     caller, has_plain = type(optimizer).__name__, (folder / OPTIMIZER_NAME).exists()
     if has_plain:
@@ -91,11 +91,11 @@ def _load_plain(folder: Path, replica: Replica, found: str) -> None:
     warn_of_loss(caller, rank, f"finds {found} in {folder}, so it resumes with {kept} alone")
 
 
-def _read_ranks(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
+def _read_rank_files(folder: Path, replica: Replica) -> tuple[list[Entries], bool]:
     """Returns the ranks' saved states that this rank needs, and whether none of them is missing.
 
-    It needs its own file if the world size is unchanged, and otherwise all files. The files of a lost host are left
-    out. A rank whose own file is missing reads another rank's instead.
+    It needs its own file if the world size is unchanged, and otherwise all files. Missing files, such as those of a
+    lost host, are skipped. A rank whose own file is missing reads another rank's instead.
     """
     comm, counts = replica.comm, set(_rank_files(folder).values())
     if not counts:

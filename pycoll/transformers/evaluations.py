@@ -1,4 +1,7 @@
-"""Detects evaluations between which the model is unchanged. Early stopping and schedulers would see a plateau."""
+"""Detects repeated evaluations of an unchanged model, which early stopping and schedulers would take for a plateau.
+
+With a local-step optimizer, the evaluated model changes only when the ranks synchronize.
+"""
 
 import warnings
 from typing import Any
@@ -12,7 +15,7 @@ class Evaluations:
 
     def __init__(self) -> None:
         self.last: list[int] = []  # The step of the last one, and the outer steps before it. Checkpoints have it.
-        self._warned = False
+        self._has_warned = False
 
     def skip_repeated(self, trainer: Any, optimizer: LocalOptimizer) -> None:
         """Cancels the evaluation that is due, if the model is unchanged and the Trainer would act on the result."""
@@ -27,8 +30,8 @@ class Evaluations:
             control.should_evaluate = False
             if control.should_save and (progress.best_global_step or 0) >= self.last[0]:
                 progress.best_global_step = progress.global_step  # The evaluated step may have had no checkpoint.
-        if not self._warned:
-            self._warned = True
+        if not self._has_warned:
+            self._has_warned = True
             warnings.warn(
                 f"distribute: the ranks have not synchronized between the evaluations at steps {self.last[0]} and "
                 f"{progress.global_step}, so such evaluations {'are skipped' if skips else 'see the same model'}; "

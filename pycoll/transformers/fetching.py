@@ -24,9 +24,9 @@ Checkpoint = str | os.PathLike[str] | bool | None
 
 @contextmanager
 def fetched(comm: Communicator, checkpoint: Checkpoint, output_dir: str) -> Iterator[str | None]:
-    """Yields a folder with rank 0's checkpoint, which is temporary where this rank's disk lacks it. Collective.
+    """Yields a local folder with rank 0's checkpoint: a temporary copy if this rank's disk lacks it. Collective.
 
-    checkpoint: a folder, True for the last complete one in `output_dir`, or None.
+    checkpoint: a folder, True for the last complete checkpoint in `output_dir`, or None, in which case it yields None.
     """
     if (own := _local_folder(comm, checkpoint, Path(output_dir))) is None:
         yield None
@@ -86,7 +86,7 @@ def _last_checkpoint(output_dir: Path) -> Path:
 def _is_complete(folder: Path) -> bool:
     """Returns whether the checkpoint has Trainer's state file.
 
-    Trainer writes it last, and does not get that far if a host is lost meanwhile.
+    Trainer writes that file last, so it is missing if a host was lost while saving.
     """
     return (folder / TRAINER_STATE_NAME).is_file()
 

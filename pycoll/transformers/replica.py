@@ -25,7 +25,8 @@ from .evaluations import Evaluations
 class Replica:
     """One rank's model and optimizer under a Trainer.
 
-    args: the TrainingArguments. make: wraps an optimizer, given named parameters and a communicator.
+    args: the TrainingArguments.
+    make: creates pycoll's optimizer from the Trainer's optimizer, the named parameters and a communicator.
     """
 
     optimizer: DataParallelOptimizer | LocalOptimizer  # from wrap() on
@@ -56,7 +57,10 @@ class Replica:
         return comm
 
     def wrap(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module) -> OptimizerWrapper:
-        """Wraps the Trainer's optimizer at the start of train(). It may be that of the previous train(). Collective."""
+        """Wraps the Trainer's optimizer in pycoll's at the start of train(). Collective.
+
+        `optimizer` may already be wrapped, for example by an earlier train().
+        """
         while isinstance(optimizer, AcceleratedOptimizer):
             optimizer = optimizer.optimizer
         if optimizer is self._wrapper and isinstance(optimizer, LocalOptimizer):
@@ -81,10 +85,10 @@ class Replica:
         return optimizer
 
     def order_launches(self) -> None:
-        """Waits for delayed fragments on GPUs before a collective of the Trainer's own.
+        """On GPUs, waits for a local-step optimizer's background collectives, before the Trainer runs one of its own.
 
-        pycoll's launch order does not cover other libraries, so ranks could otherwise launch NCCL's kernel and a
-        delayed fragment's in opposite orders, and deadlock.
+        pycoll orders only its own kernel launches. Ranks could otherwise launch NCCL's kernel and pycoll's in opposite
+        orders, and deadlock.
         """
         on_gpus = self._may_diverge and self.args.world_size > 1 and self.args.device.type == "cuda"
         if on_gpus and "cuda:pycoll" not in dist.get_backend_config():
@@ -94,7 +98,10 @@ class Replica:
     def prepare_common_model(self, progress: Any) -> None:
         """Prepares the ranks for an evaluation or a checkpoint. Collective.
 
-        After the last step it ends the round, so that both see the final model. progress: the Trainer's state.
+        It broadcasts rank 0's buffers. After the last step it also synchronizes a local-step optimizer, so that the
+        evaluation or checkpoint sees the final model.
+
+        progress: the Trainer's TrainerState.
         """
         self.order_launches()
         self._broadcast_buffers()
@@ -122,7 +129,7 @@ class Replica:
 
     @contextmanager
     def common_model(self) -> Iterator[None]:
-        """Gives the model, inside the block, the parameters of the last synchronization.
+        """Temporarily gives the model the parameters of the last synchronization, if a local-step optimizer trains it.
 
         It neither communicates nor changes the course of training.
         """
@@ -200,8 +207,8 @@ def _set_mode(optimizer: Any, mode: str) -> None:
 def _eval_mode(optimizer: Any) -> Iterator[None]:
     """Puts a schedule-free optimizer in eval mode inside the block.
 
-    It calls train() on exit. Trainer would do so only in the next step, when the model no longer holds the parameters
-    that eval() changed.
+    It calls the optimizer's train() on exit. Trainer would do so only in the next step, when the model no longer holds
+    the parameters that eval() changed.
     """
     _set_mode(optimizer, "eval")
     try:

@@ -1,4 +1,4 @@
-"""Detects a Trainer's collectives in every step, which make ranks wait for each other between synchronizations."""
+"""Warns if a Trainer runs collectives in every step, which makes ranks wait despite a local-step optimizer."""
 
 import warnings
 from collections.abc import Iterator
@@ -29,20 +29,27 @@ def known_causes(trainer: Any) -> list[str]:
 
 
 class StepCollectives:
-    """Counts the default process group's collectives outside logging, evaluation and saving, and warns once."""
+    """Warns once if several steps in a row run collectives on the default process group.
+
+    Collectives for logging, evaluation and saving do not count.
+    """
 
     def __init__(self) -> None:
-        self._count_before_step, self._steps = _collective_count(), 0
+        self._count_before_step, self._consecutive_steps_with_collectives = _collective_count(), 0
 
     def begin_step(self) -> None:
         self._count_before_step = _collective_count()
 
     def end_step(self, trainer: Any) -> None:
-        if self._steps == _WARN_AFTER_STEPS:
+        if self._consecutive_steps_with_collectives == _WARN_AFTER_STEPS:
             return
         causes = known_causes(trainer)
-        self._steps = self._steps + 1 if causes or _collective_count() > self._count_before_step else 0
-        if self._steps == _WARN_AFTER_STEPS:
+        self._consecutive_steps_with_collectives = (
+            self._consecutive_steps_with_collectives + 1
+            if causes or _collective_count() > self._count_before_step
+            else 0
+        )
+        if self._consecutive_steps_with_collectives == _WARN_AFTER_STEPS:
             other = (
                 "the Trainer, a callback or the model runs collectives: if they come from gather_for_metrics, as in "
                 "TRL's SFTTrainer, pass local_metrics=True to distribute"

@@ -57,7 +57,7 @@ def distribute[AnyTrainer](
         InvalidArgument: an argument is invalid, or the Trainer uses FSDP, DeepSpeed or tensor parallelism, or it has
             been distributed or has trained on several ranks already.
     """
-    _check(trainer, optimizer, options)
+    _check_arguments(trainer, optimizer, options)
     this: Any = trainer
     this._pycoll = replica = Replica(this.args, functools.partial(optimizer or DistributedOptimizer, **options))
     this._pycoll_local_metrics = local_metrics
@@ -81,7 +81,7 @@ def distribute[AnyTrainer](
     return trainer
 
 
-def _check(trainer: Any, optimizer: object, options: dict[str, Any]) -> None:
+def _check_arguments(trainer: Any, optimizer: object, options: dict[str, Any]) -> None:
     if not isinstance(trainer, transformers.Trainer):
         raise InvalidArgument(f"distribute: trainer is a {type(trainer).__name__}, wanted a transformers.Trainer")
     if not all(hasattr(trainer, method) for method in _PRIVATE_METHODS):

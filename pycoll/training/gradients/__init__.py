@@ -1,4 +1,5 @@
 """Gradient compression for all front ends. reducer.py is the place to start. Nothing here is public.
 
-Keras uses this package too, so only the modules that are about torch import it at their start.
+A front end is a user of this package, such as DistributedOptimizer, ShardedOptimizer, the DDP hook or FSDP2. Keras uses
+it too, so only torch-specific modules import torch at module level.
 """

@@ -1,4 +1,4 @@
-"""Converts each front end's argument `codec` to a Compression. All functions raise InvalidArgument for a bad one."""
+"""Converts the `codec` argument of optimizers and hooks to a Compression. A bad one raises InvalidArgument."""
 
 from typing import Any, NamedTuple
 
@@ -26,7 +26,9 @@ def compression_of(codec: Any) -> Compression | None:
 class OptimizerCodec(NamedTuple):
     """An optimizer's argument `codec`, parsed.
 
-    compression: applies to gradients. always_resets: every step uses error reset, which sends with `reset_codec`.
+    compression: how gradients are compressed, or None.
+    always_resets: every step uses error reset, which sends weight changes instead of gradients.
+    reset_codec: the codec for those weight changes, or None for the default.
     """
 
     compression: Compression | None
@@ -61,7 +63,7 @@ def drop_auto_in_shared_memory(compression: Compression | None, comm: Communicat
 
 
 def hook_compression(codec: Any) -> Compression:
-    """Returns the Compression of the DDP hook, which refuses None."""
+    """Returns the Compression for the DDP hook's `codec`. Raises InvalidArgument for None, momentum or clip_norm."""
     compression = optimizer_codec("compress_hook", codec, error_reset=False).compression
     if compression is None or compression.momentum or compression.clip_norm:
         raise InvalidArgument(
@@ -92,24 +94,27 @@ def shard_compression(caller: str, rank: int, argument: str, codec: Any) -> Comp
 
 
 def scatter_compression(caller: str, rank: int, codec: Any) -> Compression | None:
-    """Returns the Compression of a reduce-scatter.
+    """Returns the Compression for a reduce-scatter of gradients.
 
-    "auto" has no residual there, which would be as large as the model.
+    With codec="auto" it has no error feedback, since the residual would be as large as the unsharded model.
     """
     return without_residual(caller, "auto") if is_auto(codec) else shard_compression(caller, rank, "codec", codec)
 
 
 def replica_compression(caller: str, rank: int, codec: Any) -> Compression | None:
-    """Returns the Compression of HSDP's all-reduce, whose residual is sharded."""
+    """Returns the Compression for HSDP's all-reduce between replicas.
+
+    Here codec="auto" keeps error feedback, since the residual is sharded.
+    """
     if is_auto(codec):
         return Compression(AutoCodec(f"{caller}, between replicas"))
     return shard_compression(caller, rank, "replica_codec", codec)
 
 
 def without_residual(caller: str, name: str) -> Compression:
-    """Returns the Compression without feedback that is closest to the codec that PYCOLL_CODEC names.
+    """Returns the Compression without error feedback that is closest to the codec `name`, such as PYCOLL_CODEC's.
 
-    Elias needs a residual, so int4 replaces it.
+    int8, int4 and "auto" round stochastically instead. Elias needs a residual, so int4 replaces it.
     """
     if is_auto(name):
         return Compression(AutoCodec(caller, is_stochastic=True), feedback=False)
@@ -126,9 +131,9 @@ def check_keeps_weights(caller: str, rank: int, compression: Compression | None)
 
 
 def block_of(compression: Compression | None) -> int:
-    """Returns the number of elements that share a scale.
+    """Returns the number of elements that share a quantization scale, or 1 if the codec has no blocks.
 
-    Parameters are aligned to this number. Otherwise one with large values could share a scale with one with small
-    values, which would be rounded to zero.
+    Parameters are aligned to this number. Otherwise a parameter with small values could share a scale with one with
+    large values, and be rounded to zero.
     """
     return int(getattr(compression.codec, "block", 1)) if compression else 1

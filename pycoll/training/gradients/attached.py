@@ -1,4 +1,4 @@
-"""Error feedback that belongs to a model rather than to its optimizer: of compress_fsdp, and of the DDP hook."""
+"""Error-feedback state that belongs to a model rather than to its optimizer, as in compress_fsdp and the DDP hook."""
 
 import weakref
 from collections.abc import Iterable
@@ -7,24 +7,24 @@ from typing import Any
 
 import torch
 
-_by_part: weakref.WeakValueDictionary[int, ModelFeedback] = weakref.WeakValueDictionary()  # by id()
+_feedback_by_part_id: weakref.WeakValueDictionary[int, ModelFeedback] = weakref.WeakValueDictionary()  # by id()
 
 
 class ModelFeedback:
-    """A state that a Snapshot of the model finds and saves without being given it."""
+    """Base class of error-feedback state that is attached to a model, so that a Snapshot of the model saves it too."""
 
     _has_names = True
 
     def _attach(self, parts: Iterable[torch.nn.Module | torch.Tensor]) -> None:
         self._parts = list(parts)  # They must keep their ids while this lives.
-        _by_part.update(dict.fromkeys(map(id, self._parts), self))
+        _feedback_by_part_id.update(dict.fromkeys(map(id, self._parts), self))
 
 
 def feedback_of(stateful: Iterable[Any]) -> list[ModelFeedback]:
     """Returns the ModelFeedbacks of the models among `stateful`, in the order of their modules and parameters."""
-    models = [each for each in stateful if isinstance(each, torch.nn.Module)] if _by_part else []
+    models = [each for each in stateful if isinstance(each, torch.nn.Module)] if _feedback_by_part_id else []
     parts = (part for model in models for part in chain(model.modules(), model.parameters()))
-    return list(dict.fromkeys(state for part in parts if (state := _by_part.get(id(part)))))
+    return list(dict.fromkeys(state for part in parts if (state := _feedback_by_part_id.get(id(part)))))
 
 
 def has_names(feedback: ModelFeedback) -> bool:

@@ -1,4 +1,4 @@
-"""What a front end hands to its Reducer for one collective."""
+"""The bucket of gradients that an optimizer or hook passes to its Reducer for one collective."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ class Work(Protocol):
 class Bucket:
     """Gradients that are reduced together.
 
-    gradients: one array, or a list of flat ones.
-    view: the gradients' layout and residual. If it is None, they are not compressed.
-    matrices: the same memory in the shapes of the parameters. Low rank needs them, and so does a rotation.
+    gradients: one array, or a list of flat arrays.
+    view: the gradients' layout and error-feedback residual. If it is None, they bypass the codec.
+    matrices: the same memory in the shapes of the parameters. Low-rank codecs and rotations need them.
     out: gets the result, which otherwise replaces the gradients.
-    is_scattered: each rank gets only its chunk of the result. `counts` has the chunks' lengths if they differ.
+    is_scattered: the collective is a reduce-scatter. `counts` has the chunks' lengths if they differ.
     operator: the collective's arguments `op` and, if it has one, `factor`.
     step: the step number for schedules and random numbers, if it differs from the reducer's count.
-    number: its place among the compressed buckets, which decides the communicator where there are two.
-    is_hidden: later buckets hide its latency, so an all-reduce on the CPU is to send as few bytes as it can.
+    number: its index among the compressed buckets, which selects the communicator if buckets alternate between two.
+    is_hidden: later buckets hide its latency, so a CPU all-reduce should minimize bytes rather than rounds.
     """
 
     gradients: Any
@@ -48,7 +48,7 @@ class Bucket:
     is_hidden: bool = False
 
     def send(self, channel: Channel, *, wait: bool = False, **encoding: Any) -> Any:
-        """Starts the bucket's collective. encoding: the arguments that make it compress."""
+        """Starts the bucket's collective. encoding: its compression arguments, such as codec and feedback."""
         x = self.gradients
         if self.is_scattered:  # No front end scatters by a process group.
             comm: Any = channel
@@ -64,7 +64,7 @@ class Bucket:
 def _may_trade_bytes_for_latency(comm: Communicator, encoding: Mapping[str, Any]) -> bool:
     """Returns whether an all-reduce may choose an algorithm that sends more bytes in fewer rounds.
 
-    With a sparse codec this is False, since such an algorithm also keeps more entries.
+    With a sparse codec this is False, since such an algorithm also keeps more of the selected elements in the result.
     """
     link = link_speed(comm)
     return not encoding or bool(link and link.round_trip and not encoding["codec"].is_sparse)

@@ -28,7 +28,10 @@ def is_default(bucket_bytes: int) -> bool:
 
 
 def least_bytes(link: LinkSpeed, *, overlaps: bool = True) -> int:
-    """Returns the smallest bucket that suits the link. overlaps: a collective can begin while an earlier one waits."""
+    """Returns the smallest bucket size, in bytes, that suits the link's bandwidth and latency.
+
+    overlaps: a collective can begin while an earlier one waits for the network.
+    """
     round_trips = _ROUND_TRIPS if overlaps else _SERIAL_ROUND_TRIPS
     return int(min(max(link.rate * link.round_trip * round_trips, MIB), DEFAULT_BYTES))
 
@@ -39,9 +42,9 @@ def bucket_bytes(model_bytes: int, least: int = MIB, *, is_cpu: bool = True) -> 
 
 
 def auto_bytes(model_bytes: int, latency_seconds: float, most: int) -> int:
-    """Returns the bucket size under "auto" where bucket_bytes() does not apply, as for dense buckets.
+    """Returns the bucket size under codec="auto" where bucket_bytes() does not apply, as for uncompressed buckets.
 
-    It is an eighth of the model on a link of low latency, and otherwise `most`.
+    On a link of low latency it is an eighth of the model, kept between 1 MiB and `most`. Otherwise it is `most`.
     """
     small = max(model_bytes // 8, MIB)
     return min(small, most) if latency_seconds < min(0.002 * small / MIB, 0.008) else most

@@ -1,4 +1,4 @@
-"""How an optimizer compresses gradients: which of them, and what happens around the codec."""
+"""How an optimizer compresses gradients: which ones, and with what error feedback, momentum and clipping."""
 
 from __future__ import annotations
 
@@ -24,21 +24,22 @@ COMPRESSED_TYPES = {"float32": 4, "float16": 2, "bfloat16": 2}  # bytes of an el
 class Compression(Versioned):
     """A codec, and the options with which a DistributedOptimizer applies it.
 
-    codec: one of pycoll.codec. feedback: error feedback; a step's compression error is added to the next step.
-    residual: "fp32", or "bf16" for half its memory. intra_node: encodes inside nodes too, not only between them.
-
-    dense_below: parameters of fewer bytes stay dense, and so do those with fewer than two dimensions (biases and
-    normalisation) unless dense_vectors is False, and all that are not float32, float16 or bfloat16.
-
+    codec: one of pycoll.codec.
+    feedback: error feedback; a step's compression error is added to the next step.
+    residual: the type of the stored error: "fp32", or "bf16" for half the memory.
+    intra_node: encodes inside nodes too, not only between them.
+    dense_below: parameters of fewer bytes stay dense (uncompressed). So do all that are not float32, float16 or
+        bfloat16.
+    dense_vectors: parameters with fewer than two dimensions (biases and normalisation) stay dense.
     momentum: above 0, momentum correction (Deep Gradient Compression, Lin et al., arXiv 1712.01887, 3.1): momentum is
-    accumulated on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent; for
-    dense parameters, it is accumulated after averaging. The wrapped optimizer then must not have momentum of its own.
-    masking: velocity is cleared where it was sent (3.2).
-
-    clip_norm: above 0, gradients are clipped by their global norm over all parameters, compressed or not. clip:
-    "before" clips each rank's own gradient before the residual is added (all buckets then start in step()); "after"
-    clips the mean, as a single process does. With clip="before", Deep Gradient Compression's local clipping is
-    clip_norm / sqrt(ranks).
+        accumulated on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent;
+        for dense parameters, it is accumulated after averaging. The wrapped optimizer then must not have momentum of
+        its own.
+    masking: the velocity is cleared at the elements that were sent (section 3.2 of that paper).
+    clip_norm: above 0, gradients are clipped by their global norm over all parameters, compressed or not.
+    clip: "before" clips each rank's own gradient before the residual is added (all buckets then start in step());
+        "after" clips the mean, as a single process does. With clip="before", Deep Gradient Compression's local clipping
+        is clip_norm / sqrt(ranks).
     """
 
     codec: Codec
@@ -80,7 +81,8 @@ Compression.__module__ = "pycoll.optim.compression"
 def clip_(gradients: Iterable[torch.Tensor], norm: float, scale: float | torch.Tensor | None = None) -> None:
     """Scales gradients so that their norm together is at most `norm`, as torch.nn.utils.clip_grad_norm_ does.
 
-    scale: a GradScaler's, by which the gradients are multiplied and `norm` is not.
+    scale: the GradScaler's loss scale, if the gradients are still multiplied by it. `norm` refers to unscaled
+        gradients.
     """
     import torch
 

@@ -1,4 +1,7 @@
-"""What error reset sends in a step, for torch and for Keras."""
+"""The exchange of weight changes under error reset, for torch and for Keras.
+
+Each step sends only one fragment of the model: one of FRAGMENTS slices of every tensor's rows.
+"""
 
 import dataclasses
 from typing import Any
@@ -12,7 +15,8 @@ from ...errors import PeerFailed
 # A step sends from one of so many fragments, at as many times the ratio. Positions then take fewer bits, and the
 # buffers of the exchange are smaller. docs/performance/training.md has the losses.
 FRAGMENTS = 4
-_RATIO, _MAX_PEERS = 0.135, 3  # A host sends its entries to all peers, so up to four hosts send 50 times fewer bytes.
+# A host sends its entries to all peers, so up to four hosts send 50 times fewer bytes.
+_DEFAULT_TOPK_RATIO, _MAX_PEERS = 0.135, 3
 
 
 def fragment_of(tensor: Any, step: int) -> Any:
@@ -30,13 +34,15 @@ def codec_of_fragment(codec: Codec) -> Codec:
 
 
 def start_mean(comm: Communicator, changes: Any, codec: Codec | None, feedback: Feedback, step: int) -> Any:
-    """Starts to average a fragment's changes in place. codec: by default tiles, at a ratio that suits the hosts.
+    """Starts the in-place average of one fragment's weight changes over ranks, and returns its Work.
 
-    Hosts of several ranks encode the sum of their changes. Each element of its error then lies on only one of their
-    ranks, and HostMean must share it.
+    A host with several ranks encodes the sum of their changes. Each element of the host's compression error then ends
+    up on only one of its ranks, so the caller must spread the error with HostMean.
+
+    codec: None selects TileTopK, at a ratio that depends on the number of senders.
     """
     by_host = _sends_by_host(comm)
-    codec = codec or TileTopK(_RATIO / min(max(senders_of(comm) - 1, 1), _MAX_PEERS))
+    codec = codec or TileTopK(_DEFAULT_TOPK_RATIO / min(max(senders_of(comm) - 1, 1), _MAX_PEERS))
     return comm.allreduce(
         changes,
         op="avg",
@@ -59,41 +65,44 @@ class HostMean:
 
     def __init__(self) -> None:
         self._comm: Communicator | None = None
-        self._host: Communicator | None = None
+        self._host_comm: Communicator | None = None
 
     def connect(self, comm: Communicator) -> None:
         """Forms the group of the ranks on this rank's host. It is collective whenever `comm` is a new one."""
         if comm is not self._comm:
             self.close()
-            self._host = comm.split(node_of(comm)[comm.rank]) if _sends_by_host(comm) else None
+            self._host_comm = comm.split(node_of(comm)[comm.rank]) if _sends_by_host(comm) else None
             self._comm = comm
 
     @property
     def has_neighbours(self) -> bool:
         """Whether other ranks on this host contribute to the host's payload."""
-        return self._host is not None and self._host.size > 1
+        return self._host_comm is not None and self._host_comm.size > 1
 
     def of(self, values: Any, out: Any) -> Any:
-        """Returns `out` with the mean, or `values` if there is nothing to share. Collective over the host."""
-        if not (self._host and self.has_neighbours):
+        """Returns `out` with the mean of `values` over this host's ranks. Collective over the host.
+
+        Returns `values` instead if this rank has no neighbours, or if one of them has failed.
+        """
+        if not (self._host_comm and self.has_neighbours):
             return values
         try:
-            self._host.allreduce(values, op="avg", out=out)
-            if expects_losses(self._host):  # Training would go on with whatever a failed kernel has left.
-                await_devices(self._host)
+            self._host_comm.allreduce(values, op="avg", out=out)
+            if expects_losses(self._host_comm):  # Training would go on with whatever a failed kernel has left.
+                await_devices(self._host_comm)
         except PeerFailed:  # The next exchange reports the loss, and does so on the other hosts too.
             return values
         return out
 
     def close(self) -> None:
-        """Closes the host's communicator, which ends the wait of neighbours for this rank."""
-        if self._host is not None:
-            self._host.close()
-        self._comm = self._host = None
+        """Closes the intra-host communicator, so that the other ranks on this host stop waiting for this one."""
+        if self._host_comm is not None:
+            self._host_comm.close()
+        self._comm = self._host_comm = None
 
 
 def senders_of(comm: Communicator) -> int:
-    """Returns the number of payloads in an exchange: one for each host, or for each rank if there is only one host."""
+    """Returns how many payloads error reset sends in a step: one per host, or one per rank if there is one host."""
     return len(set(node_of(comm))) if _sends_by_host(comm) else comm.size
 
 

@@ -10,14 +10,14 @@ from ...codec.zero_pages import assign, torch_zeros
 
 
 class Layout(Protocol):
-    """An arrangement of parameters in one array. A key is whatever identifies a parameter to the store's user."""
+    """An arrangement of parameters in one array. A key is whatever identifies a parameter, such as its tensor."""
 
     @property
     def keys(self) -> Collection[Any]:
         """The parameters, in the order of their gradients."""
 
     def zeros(self, dtype: torch.dtype) -> torch.Tensor:
-        """Allocates an array."""
+        """Allocates a zero-filled array with this layout."""
 
     def read(self, array: torch.Tensor, key: Any) -> torch.Tensor:
         """Returns a parameter's part of the array, in the parameter's shape. It may be a view or a copy."""
@@ -27,7 +27,7 @@ class Layout(Protocol):
 
 
 class FlatLayout:
-    """Parameters at offsets of a flat array. Each has its own strides there, as its gradient has in a bucket."""
+    """Parameters at given offsets of a flat array. Each keeps its own strides, as its gradient does in a bucket."""
 
     def __init__(self, offsets: Mapping[torch.Tensor, int], count: int) -> None:
         self._offsets, self.count = offsets, count
@@ -39,7 +39,7 @@ class FlatLayout:
 
     @classmethod
     def among(cls, parameters: Sequence[torch.Tensor], is_chosen: Callable[[torch.Tensor], bool]) -> FlatLayout:
-        """Returns a layout of the chosen parameters at their offsets among all, in which the others leave gaps."""
+        """Returns the layout of `parameters` packed back to back, with a gap in place of each one not chosen."""
         whole = cls.without_gaps(parameters)
         return cls({key: offset for key, offset in whole._offsets.items() if is_chosen(key)}, whole.count)
 
@@ -70,7 +70,10 @@ class RowMajorLayout(FlatLayout):
 
 
 class PartialLayout:
-    """A layout that packs some spans of a RowMajorLayout. Other elements are read as zeros, and not written."""
+    """A layout that stores only some spans of a RowMajorLayout, back to back.
+
+    Elements outside the spans read as zeros, and writes to them are ignored.
+    """
 
     def __init__(self, whole: FlatLayout, spans: Sequence[slice]) -> None:
         self.whole, self._spans = whole, spans
@@ -86,7 +89,7 @@ class PartialLayout:
         return torch_zeros((sum(span.stop - span.start for span in self._spans),), dtype, next(iter(self.keys)).device)
 
     def read(self, array: torch.Tensor, key: torch.Tensor) -> torch.Tensor:
-        """Returns a copy in host memory, since a GPU is to hold no more than the spans."""
+        """Returns a parameter's part as a copy in host memory, so that a GPU never holds more than the spans."""
         values = torch_zeros((key.numel(),), array.dtype, "cpu")
         for part, place in self._overlaps(self.whole._offsets[key], key.numel()):
             values[part] = array[place]
@@ -97,7 +100,10 @@ class PartialLayout:
             array[place] = values.reshape(-1)[part]
 
     def _overlaps(self, begin: int, count: int) -> Iterator[tuple[slice, slice]]:
-        """Yields each span's overlap with these elements, as slices from `begin` and in the packed array."""
+        """Yields each span's overlap with the `count` elements from `begin` on, as a pair of slices.
+
+        The first slice is relative to `begin`, and the second indexes the packed array.
+        """
         packed = 0
         for span in self._spans:
             first, end = max(begin, span.start), min(begin + count, span.stop)

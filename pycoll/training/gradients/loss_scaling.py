@@ -18,13 +18,16 @@ from ...runtime.torch_internals.grad_scaler import (
 
 
 class LossScaling:
-    """Tracks the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps."""
+    """Tracks the GradScaler of the backward passes: its scale, its iterations and the optimizers that it steps.
+
+    An iteration lasts from one update() of the scaler to the next.
+    """
 
     def __init__(self) -> None:
         watch_scalers()
         self._scaler: Any = None
         self._iteration: list[Any] | None = None  # The scaler's iteration in which gradients were last averaged.
-        self._steps = 0  # The optimizer steps of that iteration before that average.
+        self._steps_before_average = 0  # The optimizer steps of that iteration before that average.
 
     def note_pass(self) -> None:
         """Records the scaler of the running backward pass. A rank without a pass in some step keeps its last scaler."""
@@ -37,17 +40,19 @@ class LossScaling:
         return self._scaler is not None
 
     def has_stepped(self, parameters: Container[torch.Tensor]) -> bool:
-        """Returns whether the scaler has stepped one of these parameters since this iteration's last average."""
+        """Returns whether the scaler has stepped any of `parameters` since begin_average(), within this iteration."""
         if self._iteration is None or self._iteration is not iterations.get(self._scaler):
             return False
-        groups = (group for optimizer in self._iteration[self._steps :] for group in optimizer.param_groups)
+        groups = (
+            group for optimizer in self._iteration[self._steps_before_average :] for group in optimizer.param_groups
+        )
         return any(parameter in parameters for group in groups for parameter in group["params"])
 
     def begin_average(self) -> bool:
-        """Returns whether this is the first average since the scaler's update()."""
+        """Records that gradient averaging starts. Returns True the first time after each update() of the scaler."""
         iteration = iterations.setdefault(self._scaler, [])
         is_first = iteration is not self._iteration
-        self._iteration, self._steps = iteration, len(iteration)
+        self._iteration, self._steps_before_average = iteration, len(iteration)
         return is_first
 
     def scale(self) -> float:
@@ -60,7 +65,7 @@ class LossScaling:
 
 
 def share_overflow_(comm: Communicator, gradients: Sequence[torch.Tensor]) -> bool:
-    """Returns whether any rank's unaveraged gradients have overflowed, and then puts NaN in this rank's.
+    """Returns whether any rank's local gradients have overflowed, and if so fills this rank's first one with NaN.
 
     All ranks must call it.
     """

@@ -1,11 +1,12 @@
-"""Means of gradients by PowerSGD with a budget of bits, whose two all-reduces overlap the backward pass.
+"""Averages gradients with PowerSGD(bits=...), whose two all-reduces overlap the backward pass.
 
-The products between the two run in the hooks of later buckets, so they need no thread. A hook never waits, since
-another rank may start its buckets only in step(). Ranks therefore start the second all-reduces at different points, on
-the communicator of overlap.py.
+The matrix products between the two all-reduces run in the hooks of later buckets, so they need no thread. A hook never
+waits, since another rank may start its buckets only in step(). Ranks therefore start the second all-reduces at
+different points, on the duplicate communicator of overlap.py.
 
-An embedding table stays within the budget, since falling back to two bits would multiply its bytes. Only a matrix with
-zero weights falls back: all ranks see those without a message, whereas their gradients' zeros differ.
+Embedding tables are factored too, since falling back to a two-bit quantizer would multiply their bytes. Only a matrix
+with masked (zero) weights falls back: all ranks see the same zero weights without communicating, whereas the zeros of
+their gradients differ.
 """
 
 from collections.abc import Callable, Iterable
@@ -26,7 +27,7 @@ from .zero_weights import Zeros, ZeroWeights, as_stored
 
 
 def arranged(compression: Compression, parameters: Iterable[torch.Tensor]) -> list[torch.Tensor]:
-    """Orders a bucket's parameters so that those too narrow for low rank are adjacent and share one all-reduce."""
+    """Orders a bucket's parameters so that those too narrow to factor are adjacent, and share one all-reduce."""
     codec: Any = compression.codec
     if not codec.has_encoded_factors:
         return list(parameters)
@@ -43,7 +44,7 @@ class LowRankMean:
     def start(
         self, channel: Channel, overlap: BucketOverlap, zeros: ZeroWeights, bucket: Bucket, encoding: dict[str, Any]
     ) -> LowRankWork:
-        """Sends the short factors. `overlap` sends the long ones once the short ones have arrived."""
+        """Starts the all-reduce of the bucket's short factors. `overlap` starts that of the long ones afterwards."""
         matrices = [matrix.view(shape) for matrix, shape in zip(bucket.matrices, self._shapes, strict=True)]
         found, feedback = zeros.of(self._parameters), encoding["feedback"]
         feedback._unfactored = {i for i, each in enumerate(found) if each.is_mask}
@@ -69,9 +70,10 @@ class LowRankMean:
 
 
 class LowRankWork:
-    """A pending low-rank mean of one bucket. The training thread computes its products, so only wait() ends it.
+    """The handle of one bucket's pending low-rank mean. Only wait() ends it, since the training thread multiplies.
 
-    An error is kept for wait(), since a backward pass must not raise what the survivors of a failure recover from.
+    Errors are stored and raised by wait(), not in the backward pass, so that surviving ranks can recover from the loss
+    of a rank.
     """
 
     def __init__(self, run: Any, channel: Channel, overlap: BucketOverlap, like: torch.Tensor) -> None:
@@ -96,9 +98,9 @@ class LowRankWork:
             self._callbacks.pop()()
 
     def wait(self, timeout: float | None = None) -> None:
-        """Finishes the pending low-rank buckets, and raises this one's error.
+        """Finishes all pending low-rank buckets, and raises this bucket's error, if it has one.
 
-        Only the communicator's timeout applies.
+        `timeout` is ignored; the communicator's timeout applies.
         """
         if not self.done():
             self._overlap.finish()

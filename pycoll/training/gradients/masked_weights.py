@@ -1,4 +1,4 @@
-"""Lets ranks agree on the zeros that none of them changes, so that masked weights stay zero. It needs no torch."""
+"""Finds the weights that are zero and unchanged on all ranks, so that masked weights stay zero. Needs no torch."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,25 +10,25 @@ from ...comm import Communicator
 
 
 class CommonFlags:
-    """Finds the flags that all ranks have set in every exchange since restart().
+    """Finds the positions of a boolean array that have been True on all ranks in every exchange since restart().
 
     In each exchange, the ranks AND one bit for each flag that is still set. Once no flag is set, they send nothing.
     """
 
     def __init__(self) -> None:
-        self._is_first = True
+        self._checks_all_flags_next = True
         self._flags: np.ndarray | None = None  # They are the same on all ranks, and None if none is left.
         self._work: Any = None
 
     def restart(self) -> None:
         """Makes the next exchange consider all flags again. All ranks call it between the same two exchanges."""
-        self._is_first = True
+        self._checks_all_flags_next = True
 
     def post(self, comm: Communicator, find: Callable[[], np.ndarray]) -> None:
         """Starts the exchange of this rank's flags, which find() returns. Collective."""
-        if self._is_first:
+        if self._checks_all_flags_next:
             own = find()
-            self._is_first, self._flags = False, np.ones_like(own)
+            self._checks_all_flags_next, self._flags = False, np.ones_like(own)
         elif self._flags is not None:
             own = find()[self._flags]
         else:
@@ -36,7 +36,10 @@ class CommonFlags:
         self._work = comm.allreduce(np.packbits(own), op="and", wait=False)
 
     def wait(self) -> np.ndarray | None:
-        """Returns the common flags, once after each post(); None if there are none."""
+        """Waits for the exchange that post() started, and returns the flags that all ranks have set.
+
+        Returns None if no flag is left, or if no exchange is pending.
+        """
         work, self._work = self._work, None
         if work is None or self._flags is None:
             return None
@@ -58,8 +61,8 @@ class MaskedWeights(CommonFlags):
 
         find: returns for each weight whether it is zero, and unchanged on this rank.
         """
-        if self._is_first and (codec is None or _keeps_zeros(codec)):
-            self._is_first, self._flags = False, None
+        if self._checks_all_flags_next and (codec is None or _keeps_zeros(codec)):
+            self._checks_all_flags_next, self._flags = False, None
         self.post(comm, find)
 
 

@@ -1,9 +1,12 @@
 """Keeps two compressed buckets in flight at once between machines.
 
-A communicator runs one collective at a time, and all ranks must start them in one order. So some go to a duplicate,
-which has its own thread and stream: every second bucket of a GPU, which then encodes one while another travels, or all
-long factors of a low-rank codec, which each rank then starts whenever it has the short ones. Results do not depend on
-the communicator, since each call names its step and its feedback.
+A communicator runs one collective at a time, and all ranks must start them in the same order. So some collectives run
+on a duplicate communicator, which has its own thread and stream:
+
+- every second GPU bucket, so that one bucket is encoded while another is sent;
+- the second all-reduce (long factors) of a low-rank codec, which each rank starts whenever its first has finished.
+
+Results do not depend on the communicator, since each call passes its own step and feedback.
 """
 
 import weakref
@@ -20,8 +23,8 @@ class BucketOverlap:
 
     def __init__(self, compression: Compression | None) -> None:
         self._codec = compression.codec if compression else None
-        self._pair: tuple[Communicator, Communicator] | None = None  # the communicator and its duplicate
-        self._alternates = False
+        self._comm_and_duplicate: tuple[Communicator, Communicator] | None = None
+        self._alternates_communicators = False
         self.unfinished: list[Any] = []  # These are the LowRankWorks, in the order of their starts.
 
     def open(self, comm: Communicator, gradients: Any) -> None:
@@ -29,26 +32,27 @@ class BucketOverlap:
 
         Do not call it if ranks may be lost or join, since recovery handles only one communicator.
         """
-        if self._pair or self._codec is None or not is_networked(comm):
+        if self._comm_and_duplicate or self._codec is None or not is_networked(comm):
             return
         codec = self._codec.at(0) or self._codec  # "auto" may have no codec yet.
         # PowerSGD with float32 factors encodes on the caller's stream, which no transfer holds up.
         if codec.has_encoded_factors or (gradients.is_cuda and not codec.needs_matrices):
-            self._alternates = gradients.is_cuda
-            self._pair = comm, comm.dup()
-            weakref.finalize(self, self._pair[1].close).atexit = False  # Communicators close by themselves then.
+            self._alternates_communicators = gradients.is_cuda
+            self._comm_and_duplicate = comm, comm.dup()
+            # Communicators close by themselves then.
+            weakref.finalize(self, self._comm_and_duplicate[1].close).atexit = False
 
     def channel_for(self, channel: Channel, bucket: int) -> Channel:
         """Returns the channel for this bucket number.
 
         The first bucket always uses `channel`, so that a peer that calls another collective there is detected.
         """
-        return (self._duplicate() if bucket % 2 and self._alternates else None) or channel
+        return (self._duplicate() if bucket % 2 and self._alternates_communicators else None) or channel
 
     def _duplicate(self) -> Communicator | None:
-        if self._pair is None:
+        if self._comm_and_duplicate is None:
             return None
-        comm, duplicate = self._pair
+        comm, duplicate = self._comm_and_duplicate
         duplicate.timeout = comm.timeout  # A script may have changed it.
         return duplicate
 
@@ -57,7 +61,7 @@ class BucketOverlap:
 
         It never waits, since another rank may start a bucket only in step(), after a collective of the script's own.
         """
-        for work in self.unfinished if self._pair else ():
+        for work in self.unfinished if self._comm_and_duplicate else ():
             if not work.has_short():
                 break
             work.send_long(self._duplicate())
@@ -71,11 +75,11 @@ class BucketOverlap:
             work.finish()
 
     def add_stats(self, stats: dict[str, Any]) -> dict[str, Any]:
-        """Returns the first communicator's statistics with the duplicate's counts added."""
-        counts = self._pair[1].stats() if self._pair else {}
+        """Returns `stats`, the original communicator's statistics, with the duplicate's counts added."""
+        counts = self._comm_and_duplicate[1].stats() if self._comm_and_duplicate else {}
         return stats | {name: stats[name] + count for name, count in counts.items()}
 
     def close(self) -> None:
-        """Waits for the duplicate's operations, and leaves its group."""
-        if self._pair:
-            self._pair[1].close()
+        """Waits for the duplicate communicator's operations, and closes it."""
+        if self._comm_and_duplicate:
+            self._comm_and_duplicate[1].close()

@@ -1,4 +1,4 @@
-"""Means of gradients by PowerSGD with a fixed rank, whose factors travel in float32."""
+"""Averages gradients with PowerSGD of a fixed rank, whose factors are sent as float32."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -10,24 +10,24 @@ from .bucket import Work
 
 
 def start_powersgd(channel: Channel, matrices: Sequence[Any], encoding: dict[str, Any]) -> Work:
-    """Starts to average in place. The Work's wait() starts a second all-reduce."""
+    """Starts to average the matrices in place with PowerSGD. The returned Work's wait() runs the second all-reduce."""
     if all(matrix.itemsize == 4 for matrix in matrices):
         work: Work = start_factored_mean(channel, list(matrices), **encoding)
         return work
     with CodecSpan("encode", encoding["codec"]):
         wide = [matrix.float() for matrix in matrices]
-    return _Widened(start_factored_mean(channel, wide, **encoding), wide, matrices)
+    return _Float32CopyWork(start_factored_mean(channel, wide, **encoding), wide, matrices)
 
 
-class _Widened:
-    """An operation on float32 copies of 16-bit matrices, which get the result when it is waited for."""
+class _Float32CopyWork:
+    """The handle of an all-reduce of float32 copies of 16-bit matrices. wait() copies the result to the originals."""
 
     def __init__(self, work: Work, wide: Sequence[Any], matrices: Sequence[Any]) -> None:
-        self._work, self._pairs = work, list(zip(matrices, wide, strict=True))
+        self._work, self._matrices_and_copies = work, list(zip(matrices, wide, strict=True))
 
     def wait(self) -> None:
         self._work.wait()
         with CodecSpan("decode"):
-            for matrix, wide in self._pairs:
+            for matrix, wide in self._matrices_and_copies:
                 matrix.copy_(wide)
-        self._pairs = []
+        self._matrices_and_copies = []

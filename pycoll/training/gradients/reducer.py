@@ -1,4 +1,4 @@
-"""Passes the gradient buckets of every front end through compression to the collective."""
+"""Compresses and reduces gradient buckets, for all optimizers and hooks (the front ends)."""
 
 from __future__ import annotations
 
@@ -35,23 +35,23 @@ VERSION = 3  # The version of the entry "feedback" in a state dict.
 
 
 class Reducer:
-    """Reduces buckets over a channel. It owns the residuals, the loss scale, the count of steps and "auto".
+    """Compresses and reduces gradient buckets. Owns the residuals, loss scale, step count and codec="auto" state.
 
-    A front end makes the buckets, and marks each backward pass whose gradients it sends::
+    Its front end (an optimizer or a hook) makes the buckets, and marks each backward pass whose gradients it sends::
 
         reducer.begin_pass()
         works = [reducer.start(bucket) for bucket in buckets]
         ...  # It waits for the works.
         reducer.end_pass()
 
-    Under "auto" it also calls note_bucket() for each bucket, and adapt() between two steps. Reducers that are given the
-    same "auto" make one choice for the whole step.
+    Under codec="auto" the front end also calls note_bucket() for each bucket, and adapt() between two steps. Reducers
+    that are given the same AutoCodec choose one codec for the whole step.
 
     compression: None compresses nothing.
     channel: the communicator or process group; it may be given later to connect().
     is_hook: the front end ends a pass without waiting for its buckets, and does not see the optimizer's step.
     is_numpy: the arrays are NumPy's, so there is no GradScaler to watch, and no rotation.
-    can_roll_back: there is memory for a second residual. Without it, a step that overflows clears the first.
+    can_roll_back: there is memory for a backup of the residuals. Without one, a step that overflows clears them.
     """
 
     channel: Channel
@@ -77,20 +77,21 @@ class Reducer:
         self._is_hook, self._is_numpy, self._rolls_back = is_hook, is_numpy, self.holds_gradients and can_roll_back
         self._is_in_pass = self._is_rolled_back = False
         self._restore_own_state: Callable[[], None] | None = None
-        self._means: weakref.WeakKeyDictionary[View, Any] = weakref.WeakKeyDictionary()
-        self._zeros: ZeroWeights | None = None
-        self._choice = self.auto.choice if self.auto else None  # The choice under which the residuals arose.
-        self._token = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
-        self._scaling = None
+        self._averagers: weakref.WeakKeyDictionary[View, Any] = weakref.WeakKeyDictionary()
+        self._zero_weight_finder: ZeroWeights | None = None
+        # The choice under which the residuals arose.
+        self._choice_of_residuals = self.auto.choice if self.auto else None
+        self._key_in_auto = object()  # The shared "auto" knows this reducer by it, and so keeps no residual alive.
+        self._loss_scaling = None
         if compression and not is_numpy:
             from .loss_scaling import LossScaling
 
-            self._scaling = LossScaling()
+            self._loss_scaling = LossScaling()
         if channel is not None:
             self.connect(channel)
 
     def connect(self, channel: Channel) -> None:
-        """Reduces over this channel from now on. A pass that a lost rank has interrupted must be started anew."""
+        """Reduces over this channel from now on. The caller must restart any pass that a lost rank has interrupted."""
         self.channel = channel
         self.overlap.unfinished.clear()
 
@@ -103,7 +104,8 @@ class Reducer:
     def start(self, bucket: Bucket, *, wait: bool = False) -> Any:
         """Starts the bucket's collective, and returns its Work. Collective.
 
-        wait: runs it on this thread instead, as a communicator does. That is not for a bucket with matrices.
+        wait: blocks until the collective has finished, like a communicator's wait=True. Not for a bucket with
+            `matrices`.
         """
         compression, view = self.compression, bucket.view
         step = self.store.step if bucket.step is None else bucket.step
@@ -118,9 +120,9 @@ class Reducer:
             from .low_rank_mean import LowRankMean
             from .zero_weights import ZeroWeights
 
-            self._zeros = self._zeros or ZeroWeights()
+            self._zero_weight_finder = self._zero_weight_finder or ZeroWeights()
             return self._averager_for(LowRankMean, view).start(
-                self.channel, self.overlap, self._zeros, bucket, encoding
+                self.channel, self.overlap, self._zero_weight_finder, bucket, encoding
             )
         channel = self.overlap.channel_for(self.channel, bucket.number)
         if codec.needs_matrices:
@@ -132,10 +134,10 @@ class Reducer:
         return bucket.send(channel, wait=wait, **encoding)
 
     def _start_powersgd(self, channel: Channel, bucket: Bucket, encoding: dict[str, Any]) -> Any:
-        """Starts a PowerSGD mean.
+        """Starts to average the bucket with fixed-rank PowerSGD.
 
-        For a hook front end it also waits: all ranks must start the second all-reduce at the same point, and a hook has
-        no later one.
+        In a hook it also waits for the result: all ranks must start the second all-reduce at the same point, and a hook
+        has no later opportunity.
         """
         work = start_powersgd(channel, bucket.matrices, encoding)
         if not self._is_hook:
@@ -147,57 +149,57 @@ class Reducer:
         return codec.wants_rotation and not self._is_numpy
 
     def _averager_for[Mean: (LowRankMean, RotatedMean)](self, kind: type[Mean], view: View) -> Mean:
-        if view not in self._means:
-            self._means[view] = kind(view.layout)
-        mean: Mean = self._means[view]
+        if view not in self._averagers:
+            self._averagers[view] = kind(view.layout)
+        mean: Mean = self._averagers[view]
         return mean
 
     # A pass.
 
     def note_gradient(self) -> None:
         """Records the active GradScaler. Call it during a backward pass, the only time that the scaler can be found."""
-        if self._scaling:
-            self._scaling.note_pass()
+        if self._loss_scaling:
+            self._loss_scaling.note_pass()
 
     def begin_pass(self, scale: float | None = None) -> None:
         """Rescales the residuals to the gradients' loss scale. Further calls before end_pass() do nothing.
 
-        scale: the loss scale of a front end that has no GradScaler, and sends nothing of a step that overflows.
+        scale: the loss scale, for a caller that has no GradScaler and never sends gradients that have overflowed.
         """
         if scale is not None:
             self.store.rescale(scale)
-        if self._is_in_pass or self._scaling is None:
+        if self._is_in_pass or self._loss_scaling is None:
             return
         self._is_in_pass, self._is_rolled_back, self.scale = True, False, None
-        if self._zeros:
-            self._zeros.begin_pass()
+        if self._zero_weight_finder:
+            self._zero_weight_finder.begin_pass()
         if self.is_idle:  # There is no residual, and reading the scale would wait for a GPU.
             return
-        if not self._scaling.is_scaled:
+        if not self._loss_scaling.is_scaled:
             if not self._rolls_back:
                 self.store.rescale(None)
             return
-        has_stepped = self._scaling.has_stepped(self.store)  # One of several optimizers may have.
-        is_first = self._scaling.begin_average()
+        has_stepped = self._loss_scaling.has_stepped(self.store)  # One of several optimizers may have.
+        is_first = self._loss_scaling.begin_average()
         if self._rolls_back:
             if is_first or has_stepped:
                 self.end_step()
             if self.save_own_state and not self._restore_own_state:
                 self._restore_own_state = self.save_own_state()
-            self.scale = self._scaling.scale()
+            self.scale = self._loss_scaling.scale()
             self.store.begin(self.scale)
             return
-        on_gpu = None if self.holds_gradients else self._scaling.scale_on_gpu()
-        self.scale = on_gpu if on_gpu is not None and self.store.is_on(on_gpu.device) else self._scaling.scale()
+        on_gpu = None if self.holds_gradients else self._loss_scaling.scale_on_gpu()
+        self.scale = on_gpu if on_gpu is not None and self.store.is_on(on_gpu.device) else self._loss_scaling.scale()
         self.store.follow(self.scale)
 
     @property
     def checks_overflow(self) -> bool:
-        """Whether end_pass() needs to know if the means of this pass are finite."""
+        """Whether the caller must check this pass's averaged gradients for overflow, and tell end_pass()."""
         return self._is_in_pass and self._rolls_back and self.scale is not None
 
     def end_pass(self, *, has_overflowed: bool = False) -> None:
-        """Keeps what the pass has left in the residuals, or after an overflow returns to the state before the step.
+        """Ends a backward pass: keeps the new residuals, or after an overflow rolls back to those before the step.
 
         has_overflowed: must be the same on all ranks.
         """
@@ -223,7 +225,10 @@ class Reducer:
             self._restore_own_state = None
 
     def discard_step(self) -> None:
-        """Clears the residuals after the script has dropped the last pass's means, if a user's codec asks for that."""
+        """Reports that the script has discarded the last averaged gradients.
+
+        Clears the residuals if the codec sets `forgets_skipped_steps`, unless they have just been rolled back.
+        """
         if self.compression and self.compression.codec.forgets_skipped_steps and not self._is_rolled_back:
             self.store.zero_residuals()
 
@@ -231,21 +236,24 @@ class Reducer:
 
     @property
     def is_idle(self) -> bool:
-        """True while "auto" has chosen no codec."""
+        """True if codec="auto" currently sends gradients uncompressed."""
         return self.auto is not None and self.auto.choice == AVERAGING[0]
 
     def note_bucket(self, contents: Contents, number: int | None) -> Callable[[], None]:
-        """Tells "auto" that a bucket's collective starts. Returns a function that any thread calls when it ends.
+        """Tells codec="auto" that a bucket's collective starts. Returns a function to call, on any thread, at its end.
 
         number: the bucket's index in the pass. With None the bucket is only timed, for a pass that some ranks may skip.
         """
         assert self.auto
         if number is not None:
-            self.auto.sent.setdefault(self._token, {})[number] = contents
+            self.auto.sent.setdefault(self._key_in_auto, {})[number] = contents
         return self.auto.timer.note_bucket(contents.like, contents.elements, splits=contents.splits)
 
     def untimed(self) -> AbstractContextManager[None]:
-        """Returns a context for a wait for the slowest rank, which "auto" would otherwise count as computation."""
+        """Returns a context that codec="auto" does not time. Use it around waits for the slowest rank.
+
+        Such a wait would otherwise count as computation.
+        """
         return self.auto.timer.paused() if self.auto else nullcontext()
 
     def choose_first(
@@ -254,16 +262,16 @@ class Reducer:
         describe: Callable[[Workload], Workload] = lambda work: work,
         channel: Channel | None = None,
     ) -> None:
-        """Lets "auto" choose a codec for the first step, before it is sent. It may be collective.
+        """Lets codec="auto" choose a codec for the first step, before any gradient is sent. May be collective.
 
         buckets: the step's buckets, other than those already reported by note_bucket().
         """
         assert self.auto
         if self.auto.is_undecided and (buckets := [*self.auto.noted(), *buckets]):
-            work = self._workload(buckets, describe)
+            work = self._make_workload(buckets, describe)
             self.use(self.auto.first_choice(self.channel if channel is None else channel, work))
 
-    def _workload(self, buckets: Iterable[Contents], describe: Callable[[Workload], Workload]) -> Workload:
+    def _make_workload(self, buckets: Iterable[Contents], describe: Callable[[Workload], Workload]) -> Workload:
         assert self.auto
         optimizers = list(self.auto.optimizers)
         has_muon, has_sgd = any(map(is_muon, optimizers)), any(map(is_sgd, optimizers))
@@ -276,22 +284,24 @@ class Reducer:
         repeat: Callable[[Any], Any] = lambda work: work(),
         channel: Channel | None = None,
     ) -> None:
-        """Lets "auto" choose the codec of the next pass. Collective in the steps where it decides.
+        """Lets codec="auto" choose the codec of the next pass. Collective in the steps in which it decides.
 
         The call ends the current step if this reducer has sent a bucket in it. So it can be called after an optimizer's
-        step, and also before each pass of hooks that share a choice.
-        describe: adds to the Workload what only the front end knows. repeat: runs collective work, and repeats it if
-        ranks are lost. channel: is measured in place of the reducer's own.
+        step, and also before each pass of hooks that share an AutoCodec.
+
+        describe: adds to the Workload what only the caller knows.
+        repeat: calls a collective function, and calls it again if ranks are lost.
+        channel: the channel to measure, instead of the reducer's own.
         """
         auto = self.auto
         assert auto
         choice = auto.choice  # Another model's reducer may have made it.
-        if self._token in auto.sent:
+        if self._key_in_auto in auto.sent:
             buckets, auto.sent = auto.noted(), {}
             auto.timer.end_step()
 
             def measure() -> tuple[Any, ...]:
-                work = self._workload(buckets, describe)
+                work = self._make_workload(buckets, describe)
                 target = self.channel if channel is None else channel
                 return target, work, auto.measure(target, work)
 
@@ -300,11 +310,11 @@ class Reducer:
         self.use(choice)
 
     def use(self, choice: Choice) -> None:
-        """Makes `choice` the present choice of "auto", and clears the residuals if it does not use them."""
+        """Switches codec="auto" to `choice`. Clears the residuals on a switch to no compression or to error reset."""
         assert self.auto
-        if choice != self._choice and (choice.error_reset or choice == AVERAGING[0]):
+        if choice != self._choice_of_residuals and (choice.error_reset or choice == AVERAGING[0]):
             self.store.zero_residuals()  # They are a rounding error of one gradient, and would come late.
-        self.auto.choice = self._choice = choice
+        self.auto.choice = self._choice_of_residuals = choice
 
     # Checkpoints.
 
@@ -317,15 +327,15 @@ class Reducer:
                 self._averager_for(RotatedMean, view).broadcast(comm, view, root)
 
     def state_dict(self, *, has_scale: bool = True) -> dict[str, Any]:
-        """Returns the entry "feedback": what a run needs besides its residuals to continue as it would have.
+        """Returns a checkpoint's "feedback" entry: a version, and any loss scale that the residuals are multiplied by.
 
-        has_scale: False for a front end that saves its residuals with their scale.
+        has_scale: False omits the loss scale, for a caller that saves it together with the residuals.
         """
         scale = self.store.scale if has_scale and not self._rolls_back else None
         return {"version": VERSION, **({"scale": scale} if scale else {})}
 
     def auto_entry(self) -> dict[str, Any]:
-        """Returns a dict with a state dict's entry "auto", or an empty one without "auto"."""
+        """Returns {"auto": <the current choice of codec>} to merge into a state dict, or {} unless codec="auto"."""
         return {"auto": self.auto.state_dict()} if self.auto else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -336,7 +346,7 @@ class Reducer:
 
 
 def _spread_overflow(gradients: torch.Tensor | list[torch.Tensor]) -> None:
-    """Makes all elements NaN if a scaled one has overflowed, since the codec might not send that one."""
+    """Fills the gradients with NaN if any element is not finite, since the codec might not send that element."""
     first, *others = parts = gradients if isinstance(gradients, list) else [gradients]
     is_finite = first.isfinite().all()
     for part in others:
@@ -347,6 +357,9 @@ def _spread_overflow(gradients: torch.Tensor | list[torch.Tensor]) -> None:
 
 
 def read_entry(saved: Entries) -> dict[str, Any]:
-    """Checks and returns the entry "feedback" of a rank's state. Raises InvalidArgument."""
+    """Returns the "feedback" entry of a rank's saved state, for Reducer.load_state_dict().
+
+    Raises InvalidArgument if the entry is missing, damaged, or from a later release.
+    """
     entry = saved.part("feedback").versioned(VERSION)
     return {"scale": entry.positive("scale")} if "scale" in entry.state else {}

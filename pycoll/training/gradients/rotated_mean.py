@@ -1,7 +1,8 @@
-"""Means of gradients that are rotated before they are encoded. The ranks learn the rotations from those means.
+"""Averages gradient matrices that are rotated before they are encoded. Rotations are learned from the averages.
 
-Rotations belong to the reducer and not to the codec, because they need shapes and weights, and change no payload. Their
-state is one sketch for each matrix. Its checksum travels in the call's `step`, which ranks compare anyway.
+Rotations belong to the reducer and not to the codec, because they need shapes and weights, and do not change the wire
+format. Each matrix's rotation is defined by a sketch: a thin matrix that estimates the gradient's leading singular
+vectors. The sketches' checksum is sent in the collective's `step` argument, which ranks compare anyway.
 """
 
 from collections.abc import Callable
@@ -22,14 +23,14 @@ from .rotation import DIRECTIONS, Rotation, first_sketch, is_sketch
 from .store import View
 from .streams import on_stream, stream_of
 
-_INTERVAL = 16  # Rotations change once in so many steps, and more often at the start.
-_FIRST_STEPS = (1, 2, 4, 8)
+_ROTATION_UPDATE_INTERVAL = 16  # Rotations change once in so many steps, and more often at the start.
+_FIRST_UPDATE_STEPS = (1, 2, 4, 8)
 
 
 class RotatedMean:
     """Averages the buckets of one layout, rotating each matrix before it is encoded.
 
-    The sketches that define the rotations are stored as the factors of the bucket's view, so checkpoints and retries
+    The sketches that define the rotations are stored in the bucket's Feedback.factors, so checkpoints and retries
     include them. Residuals are kept rotated.
     """
 
@@ -162,10 +163,10 @@ class RotatedWork:
 
 
 def _updates_rotations(step: int) -> bool:
-    return step % _INTERVAL == 0 or step in _FIRST_STEPS
+    return step % _ROTATION_UPDATE_INTERVAL == 0 or step in _FIRST_UPDATE_STEPS
 
 
 def matrix_shape(parameter: torch.Tensor) -> tuple[int, int] | None:
-    """Returns the rows and columns of a gradient as it is stored in a bucket, or None if no rotation pays."""
+    """Returns the rows and columns of a gradient as stored in a bucket, or None if rotating it would not pay."""
     shape = stored_shape(parameter)
     return shape if min(shape) > 1 and parameter.numel() >= 4 * DIRECTIONS**2 else None

@@ -1,6 +1,7 @@
 """Orthogonal transforms that gather most of a gradient's energy in a few of its rows and columns.
 
-The other elements are then small, so the same bits allow a finer quantization step. Every rank computes the same bits
+The other elements are then small, so the same bits allow a finer quantization step. A transform is defined by a sketch:
+a thin matrix that estimates the gradient's leading left and right singular vectors. Every rank computes the same bits
 here on any processor, since nothing but the compiled kernels adds or multiplies. docs/internals/compression.md has the
 method.
 """
@@ -38,7 +39,7 @@ def _product(a: torch.Tensor, b: torch.Tensor, *, is_transposed: bool = False) -
 
 
 class _Basis:
-    """The orthogonal matrix I + w @ v.T, whose columns `pivots` span those of a sketch."""
+    """The orthogonal matrix I + w @ v.T. Its columns at the indices `pivots` span the same space as `sketch`."""
 
     def __init__(self, sketch: np.ndarray, device: torch.device) -> None:
         v, w, norms, self.pivots = _core.find_reflections(sketch)
@@ -53,9 +54,10 @@ class _Basis:
 
 
 class Rotation:
-    """Turns a matrix X into L.T @ X @ R, where L and R are found from the two parts of a sketch.
+    """Transforms a matrix X into L.T @ X @ R, with orthogonal L and R that are computed from a sketch.
 
-    sketch: has a row for its version, one for each row of X, and one for each column. Nothing writes to it.
+    sketch: estimates of X's leading singular vectors. Its first row holds the format version. One row for each row of X
+        follows, and then one for each column of X. It must not be modified.
     """
 
     def __init__(self, sketch: np.ndarray, rows: int, device: torch.device) -> None:
@@ -68,17 +70,20 @@ class Rotation:
         _add_product(x, left.v, _product(left.w, x, is_transposed=True))
         _add_product(x, _product(x, right.w), right.v.T.contiguous())
         x.index_copy_(0, self._permutation[0], x.index_select(0, self._permutation[1]))
-        self._swap_(x)
+        self._spread_first_rows_(x)
 
     def undo_(self, x: torch.Tensor) -> None:
         left, right = self._left, self._right
-        self._swap_(x)
+        self._spread_first_rows_(x)
         x.index_copy_(0, self._permutation[1], x.index_select(0, self._permutation[0]))
         _add_product(x, _product(x, right.v), right.w.T.contiguous())
         _add_product(x, left.w, _product(left.v, x, is_transposed=True))
 
-    def _swap_(self, x: torch.Tensor) -> None:
-        """Spreads the first rows over the matrix, since all blocks of a payload get the same number of bits."""
+    def _spread_first_rows_(self, x: torch.Tensor) -> None:
+        """Swaps pieces of the first rows, which hold the largest elements, with pieces spread over the whole matrix.
+
+        This evens out the codec's blocks, which all get the same number of bits. A second call undoes the first.
+        """
         count, (rows, columns) = self.sketch.shape[1], x.shape
         width = -(-columns // (rows // count))
         pieces = columns // width
@@ -92,27 +97,32 @@ class Rotation:
         """Returns the sketch after one step of subspace iteration, or None if `mean` is zero or not finite."""
         left, right = self._left.leading(), self._right.leading()
         before = torch.cat([left * self._left.norms, right * self._right.norms]).cpu().numpy()
-        return _sketch(mean, left, right, before * np.float32(_SKETCH_DECAY))
+        return _compute_sketch(mean, left, right, before * np.float32(_SKETCH_DECAY))
 
 
 def first_sketch(mean: torch.Tensor) -> np.ndarray | None:
-    """Starts the subspace iteration from random signs. Philox's raw bits are the same with every NumPy."""
+    """Returns a first sketch of the leading singular vectors of `mean`, or None if `mean` is zero or not finite.
+
+    It takes one step of subspace iteration from random signs. They come from Philox's raw bits, which are the same in
+    every NumPy version.
+    """
     count = min(DIRECTIONS, *mean.shape)
     bits = np.random.Philox(0).random_raw(sum(mean.shape) * count).reshape(-1, count) & np.uint64(1)
     left, right = torch.from_numpy(2 * bits.astype(np.float32) - 1).to(mean.device).split(list(mean.shape))
-    return _sketch(mean, left, right, np.float32(0))
+    return _compute_sketch(mean, left, right, np.float32(0))
 
 
 def is_sketch(sketch: Any, rows: int, columns: int) -> bool:
-    """Returns whether this is a sketch that fits the matrix, and not another codec's state from a checkpoint."""
+    """Returns whether this is a rotation sketch for a matrix of this shape, and not another codec's saved state."""
     shape = (1 + rows + columns, min(DIRECTIONS, rows, columns))
     return isinstance(sketch, np.ndarray) and sketch.shape == shape and sketch[0, 0] == VERSION
 
 
 def check_sketches(factors: Mapping[str, torch.Tensor], parameters: Mapping[str, torch.Tensor], rank: int) -> None:
-    """Raises InvalidArgument for a saved sketch of a later release, without which the saved residual is meaningless.
+    """Raises InvalidArgument if a checkpoint has a rotation sketch in the format of a later release.
 
-    PowerSGD's factors are saved in the same place. They have a row for each column of the parameter's matrix.
+    The saved residual is rotated, so it is meaningless without its sketch. `factors` may also hold PowerSGD's factors,
+    which are recognized by having a row for each column of the parameter's matrix.
     """
     for name, factor in factors.items():
         is_of_powersgd = factor.dim() == 2 and len(factor) == math.prod(parameters[name].shape[1:])
@@ -121,7 +131,7 @@ def check_sketches(factors: Mapping[str, torch.Tensor], parameters: Mapping[str,
             check_version("load_state_dict", f"the rotation sketch of '{name}'", int(first), VERSION, rank=rank)
 
 
-def _sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before: Any) -> np.ndarray | None:
+def _compute_sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor, before: Any) -> np.ndarray | None:
     sides = (
         _product(mean, _product(mean, left, is_transposed=True)).cpu().numpy(),
         _product(mean, _product(mean, right), is_transposed=True).cpu().numpy(),

@@ -43,12 +43,12 @@ def header(rank: int, ranks: int, step: int) -> dict[str, Any]:
 
 
 def by_name(tensors: Tensors, names: Names) -> dict[str, torch.Tensor]:
-    """Converts a store's tensors to a checkpoint's."""
+    """Converts tensors keyed as in a FeedbackStore to tensors keyed by parameter name, as in a checkpoint."""
     return {name: tensors[key] for key, name in names.items() if key in tensors}
 
 
 def by_key(tensors: Mapping[str, torch.Tensor], names: Names) -> Tensors:
-    """Converts a checkpoint's tensors to a store's."""
+    """Converts tensors keyed by parameter name, as in a checkpoint, to tensors keyed as in a FeedbackStore."""
     return {key: tensors[name] for key, name in names.items() if name in tensors}
 
 
@@ -73,9 +73,9 @@ def save_feedback(comm: Position, reducer: Reducer, names: Names) -> dict[str, A
 def read_feedback(
     comm: Position, store: FeedbackStore, names: Names, states: Sequence[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Returns pycoll's parts of a DistributedOptimizer's states, with this model's parameter names. Changes nothing.
+    """Returns the "pycoll" entry of each saved DistributedOptimizer state, with this model's parameter names.
 
-    Raises InvalidArgument for a newer or damaged state, and warns of what cannot be taken over.
+    Loads nothing. Raises InvalidArgument for a newer or damaged state, and warns of saved tensors that cannot be used.
     """
     caller = "DistributedOptimizer"
     wholes = [entries_of(state, comm.rank) for state in states]
@@ -86,9 +86,9 @@ def read_feedback(
     kept = {"residuals": {}, "velocities": by_name(store.dense_velocities, names), "seen": compressed}
     for kind in store.dtypes:
         kept[kind].update(compressed)
-    saved = _read(caller, comm.rank, parts, kept)
+    saved = _check_and_match_names(caller, comm.rank, parts, kept)
     for state, part in zip(saved, parts, strict=True):
-        state["factors"] = _factors(part, kept["seen"])
+        state["factors"] = _read_factors(part, kept["seen"])
         check_sketches(state["factors"], compressed, comm.rank)
     if len(parts) < len(wholes) and (kept["residuals"] or kept["velocities"]):
         warn_of_loss(
@@ -101,14 +101,18 @@ def read_feedback(
 def read_residuals(
     rank: int, ranks: int, kept: Mapping[str, torch.Tensor], states: Sequence[Any], own: Collection[str], caller: str
 ) -> list[dict[str, Any]]:
-    """Checks and returns ranks' saved residuals, as read_feedback() does, where no optimizer's state wraps them.
+    """Checks and returns ranks' saved residuals, with this model's parameter names.
 
-    kept: the parameters that have residuals. own: the names of all. caller: the prefix of warnings.
+    Like read_feedback(), but for states that are not nested in an optimizer's state dict.
+
+    kept: the parameters that have residuals, by name.
+    own: the names of this model's parameters, to which saved factors are matched.
+    caller: the prefix of warnings.
     """
     parts = [entries_of(lift_feedback(state), rank).versioned() for state in states]
-    saved = _read(caller, rank, parts, {"residuals": kept})
+    saved = _check_and_match_names(caller, rank, parts, {"residuals": kept})
     for state, part in zip(saved, parts, strict=True):
-        state["factors"] = _factors(part, own)
+        state["factors"] = _read_factors(part, own)
     check_residuals(caller, rank, ranks, saved)
     return saved
 
@@ -119,15 +123,16 @@ def read_hook_states(
     """Checks and returns the states given to the DDP hook's load_state_dict(), as read_residuals() does."""
     saved = read_residuals(rank, ranks, kept, [lift_hook(state) for state in states_of(states)], own, "state")
     parts = [entries_of(state, rank) for state in saved]
-    return [{**part.state, "buckets": _buckets(part, own), "passes": part.whole("passes")} for part in parts]
+    return [{**part.state, "buckets": _read_buckets(part, own), "passes": part.whole("passes")} for part in parts]
 
 
-def _read(
+def _check_and_match_names(
     caller: str, rank: int, parts: Sequence[Entries], kept: Mapping[str, Mapping[str, torch.Tensor]]
 ) -> list[dict[str, Any]]:
     """Checks saved states, and returns them with this model's parameter names. Warns of tensors that match none.
 
-    kept: for each entry that names parameters, the parameters of this model that need it.
+    kept: for each state dict key that lists parameters, such as "residuals", this model's parameters that belong under
+        it, by name.
     """
     for part in parts:
         check_rank(part)
@@ -154,15 +159,15 @@ def _read(
                         f"'{name}', wanted {list(own[name].shape)}"
                     )
         if lost:
-            here = f"this model has {key} for {_abbreviated(own)}" if own else f"this model has no {key}"
+            here = f"this model has {key} for {_abbreviate_names(own)}" if own else f"this model has no {key}"
             warn_of_loss(
-                caller, rank, f"drops the saved {key} of {_abbreviated(lost)}, which match no parameter: {here}"
+                caller, rank, f"drops the saved {key} of {_abbreviate_names(lost)}, which match no parameter: {here}"
             )
     return saved
 
 
-def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
-    """Returns the saved factors of PowerSGD and sketches of rotations, if any, by this model's names."""
+def _read_factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
+    """Returns the saved PowerSGD factors and rotation sketches, if any, keyed by this model's parameter names."""
     if "factors" not in part.state:
         return {}
     _check_names(part, "factors")
@@ -170,8 +175,8 @@ def _factors(part: Entries, own: Collection[str]) -> dict[str, torch.Tensor]:
     return {ours: saved[name] for name, ours in match_names(saved, own).items()}
 
 
-def _buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
-    """Returns the parameters in each of the hook's saved buckets, by this model's names."""
+def _read_buckets(part: Entries, own: Collection[str]) -> list[list[str]]:
+    """Returns the parameter names in each of the DDP hook's saved buckets, translated to this model's names."""
     saved = part.get("buckets")
     if not isinstance(saved, list) or not all(
         isinstance(names, list) and all(isinstance(name, str) for name in names) for names in saved
@@ -192,7 +197,7 @@ def _check_names(part: Entries, key: str) -> None:
         raise part.wrong(key, "names of parameters")
 
 
-def _abbreviated(names: Collection[str]) -> str:
+def _abbreviate_names(names: Collection[str]) -> str:
     shown = ", ".join(repr(name) for name in sorted(names)[:3])
     return shown if len(names) <= 3 else f"{shown} and {len(names) - 3} more"
 
@@ -211,7 +216,8 @@ def worker_residuals(
 ) -> dict[str, torch.Tensor]:
     """Returns the residuals that a parameter server's worker takes over, by parameter name. Warns of lost ones.
 
-    averages: the servers apply the mean over workers rather than their sum, so it is the mean that has to be preserved.
+    averages: the servers apply the mean over workers rather than the sum. The residuals are weighted so that their
+        total effect on the model is unchanged.
     """
     by_rank = {each["rank"]: each["residuals"] for each in saved}
     before = saved[0]["workers"]
@@ -222,7 +228,7 @@ def worker_residuals(
 
 
 def heir_of(rank: int, present: Sequence[int]) -> int:
-    """Returns the rank that takes over what `rank` has saved."""
+    """Returns which of the `present` ranks takes over the state saved by `rank`: `rank` itself if it is present."""
     return rank if rank in present else present[rank % len(present)]
 
 

@@ -1,7 +1,8 @@
 """The owner of one rank's error feedback: residuals, velocities, PowerSGD's factors and step counters.
 
-State belongs to parameters, but a collective takes one array. A View is such an array, and the store moves the state
-when parameters are arranged differently. Nothing here communicates.
+The state belongs to individual parameters, but a collective takes one array. A View packs the state of several
+parameters into such arrays, and the store moves the state between views when parameters are regrouped. Nothing here
+communicates.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 Kind = Literal["residuals", "velocities"]
 Tensors = dict[Any, Any]  # by the keys of layouts; NumPy's arrays in a store of those
-_Progress = tuple[int, dict[str, Any]]  # a view's step and factors
+_StepAndFactors = tuple[int, dict[str, Any]]  # a view's step and factors
 
 
 class View:
@@ -52,7 +53,10 @@ class View:
         self.feedback = Feedback(residual=self.residual)
 
     def move(self, device: torch.device | None) -> None:
-        """Moves the arrays of a FlatLayout to a device. None replaces them with zeros in host memory."""
+        """Moves the residual and velocity to `device`, or with None replaces them with zeros in host memory.
+
+        The layout must be a FlatLayout.
+        """
         factors, old = self.feedback.factors, self.arrays.items()
         self._set_arrays(
             {kind: array.to(device) if device else _host_zeros(self.layout, array.dtype) for kind, array in old}
@@ -61,18 +65,18 @@ class View:
         self.free_backup()
 
     @property
-    def progress(self) -> _Progress:
-        """The step and the factors, which a collective changes besides the arrays."""
-        return self.step, _copied(self.feedback.factors)
+    def progress(self) -> _StepAndFactors:
+        """The step counter and a copy of the factors: the state that a collective changes besides `arrays`."""
+        return self.step, _copy_factors(self.feedback.factors)
 
     @progress.setter
-    def progress(self, progress: _Progress) -> None:
-        self.step, self.feedback.factors = progress[0], _copied(progress[1])
+    def progress(self, progress: _StepAndFactors) -> None:
+        self.step, self.feedback.factors = progress[0], _copy_factors(progress[1])
 
     def load_factors(self, factors: Tensors) -> None:
-        """Replaces the factors with copies of these.
+        """Replaces the PowerSGD factors or rotation sketches with copies of `factors`.
 
-        Matrices without a factor of their shape start from a random one.
+        A matrix that gets none of the right shape starts again from random values.
         """
         found = (factors.get(key) for key in self.layout.keys)
         self.feedback.factors = {"q": [None if q is None else _as_numpy(q).copy() for q in found]}
@@ -102,7 +106,7 @@ class View:
 class _Snapshot:
     """A copy of a store before a step. It refers to layouts, not views, so that retired views' arrays are freed."""
 
-    views: dict[Layout, tuple[dict[Kind, torch.Tensor], _Progress]]
+    views: dict[Layout, tuple[dict[Kind, torch.Tensor], _StepAndFactors]]
     unplaced: dict[Kind, Tensors]
     factors: Tensors
     dense_velocities: Tensors
@@ -113,8 +117,8 @@ class FeedbackStore:
     """Allocates, moves, scales and rolls back the state of error feedback.
 
     Under a GradScaler there are two ways to use it. With begin() and commit() or rollback(), the state is unscaled
-    between collectives, and a skipped step is undone exactly, which takes one copy. With rescale(), it stays scaled,
-    which takes no copy.
+    between collectives, and a skipped step is undone exactly, which needs a copy of the state. With rescale(), the
+    state stays multiplied by the loss scale, and no copy is needed.
     """
 
     def __init__(self, compression: Compression | None, *, is_numpy: bool = False) -> None:
@@ -137,13 +141,13 @@ class FeedbackStore:
         self.dense_velocities: Tensors = {}  # of uncompressed parameters, and so the same on all ranks
         self._scale: float | torch.Tensor | None = None
         self._view_of: dict[Any, View] = {}
-        self._unplaced: dict[Kind, Tensors] = {kind: {} for kind in self.dtypes}  # of parameters that are in no view
+        self._state_without_view: dict[Kind, Tensors] = {kind: {} for kind in self.dtypes}
         self._factors: Tensors = {}  # loaded, or left by retired views
         self._snapshot: _Snapshot | None = None
 
     @property
     def scale(self) -> float | None:
-        """The loss scale by which the state is now multiplied. If it is on a GPU, reading it waits for that."""
+        """The loss scale by which the state is now multiplied. If it is a GPU tensor, reading it blocks the host."""
         return None if self._scale is None else float(self._scale)
 
     @scale.setter
@@ -152,20 +156,20 @@ class FeedbackStore:
 
     def __contains__(self, key: object) -> bool:
         """True if the parameter has a residual."""
-        return "residuals" in self.dtypes and (key in self._view_of or key in self._unplaced["residuals"])
+        return "residuals" in self.dtypes and (key in self._view_of or key in self._state_without_view["residuals"])
 
     # Arrangement.
 
     def view(self, layout: Layout, *, on_host: bool = False) -> View:
-        """Moves the state of the layout's parameters into new arrays. Views that had one of them are retired."""
+        """Returns a new View with the state of the layout's parameters. Retires older views that hold any of them."""
         for key in layout.keys:
             if key in self._view_of:
                 self.retire(self._view_of[key])
         view = View(layout, self.dtypes, on_host=on_host)
         for kind, array in view.arrays.items():
             for key in layout.keys:
-                if key in self._unplaced[kind]:
-                    layout.write(array, key, self._unplaced[kind].pop(key))
+                if key in self._state_without_view[kind]:
+                    layout.write(array, key, self._state_without_view[kind].pop(key))
         view.load_factors({key: self._factors.pop(key) for key in layout.keys if key in self._factors})
         self.views.append(view)
         self._view_of.update(dict.fromkeys(layout.keys, view))
@@ -177,13 +181,14 @@ class FeedbackStore:
         for key in view.layout.keys:
             del self._view_of[key]
         for kind, array in view.arrays.items():
-            self._unplaced[kind].update(_parts(view.layout, array))
+            self._state_without_view[kind].update(_split_by_parameter(view.layout, array))
         self._factors.update(_factors_by_key(view.layout, view.feedback.factors))
 
     def evict(self, keys: Iterable[Any]) -> None:
         """Retires the views that contain any of `keys`, and moves their state to host memory until a new view uses it.
 
-        If the caller drops its references to those views first, a GPU never holds two residuals. It waits for the GPU.
+        If the caller drops its references to those views first, a GPU never holds the old and the new residual at once.
+        The call waits for the GPU.
         """
         for view in {id(view): view for key in keys if (view := self._view_of.get(key))}.values():
             view.arrays = {kind: array.cpu() for kind, array in view.arrays.items()}
@@ -191,7 +196,7 @@ class FeedbackStore:
 
     def take_residuals(self, keys: Iterable[Any]) -> Tensors:
         """Removes and returns the residuals of those parameters that have one, and are in no view."""
-        unplaced = self._unplaced.get("residuals", {})
+        unplaced = self._state_without_view.get("residuals", {})
         return {key: unplaced.pop(key) for key in keys if key in unplaced}
 
     def dense_velocity(self, parameter: torch.Tensor) -> torch.Tensor:
@@ -206,7 +211,7 @@ class FeedbackStore:
     def tensors(self) -> list[torch.Tensor]:
         """Returns the residuals and velocities that differ between ranks, without copying them."""
         placed = [array for view in self.views for array in view.arrays.values()]
-        return [*placed, *(tensor for each in self._unplaced.values() for tensor in each.values())]
+        return [*placed, *(tensor for each in self._state_without_view.values() for tensor in each.values())]
 
     def residual_norm(self, view: View, dtype: torch.dtype) -> float:
         """Returns the Euclidean norm of the view's residual without the loss scale, computed in `dtype`."""
@@ -231,18 +236,21 @@ class FeedbackStore:
         """Returns copies of the residuals or the velocities in host memory, in the shapes of the parameters."""
         if kind not in self.dtypes:
             return {}
-        saved = {key: _host_copy(tensor) for key, tensor in self._unplaced[kind].items()}
+        saved = {key: _host_copy(tensor) for key, tensor in self._state_without_view[kind].items()}
         for key, view in self._view_of.items():
             saved[key] = _host_copy(view.layout.read(view.arrays[kind], key))
         return saved
 
     def load(self, kind: Kind, saved: Tensors) -> None:
-        """Replaces all state of a kind; parameters that `saved` lacks get zeros. The store may keep these tensors."""
+        """Replaces all residuals or all velocities with `saved`. Parameters that it lacks get zeros.
+
+        The store may keep the given tensors without copying them.
+        """
         self.forget()
         if kind in self.dtypes:
             for view in self.views:
-                _fill(view.layout, view.arrays[kind], saved)
-            self._unplaced[kind] = {key: tensor for key, tensor in saved.items() if key not in self._view_of}
+                _fill_array(view.layout, view.arrays[kind], saved)
+            self._state_without_view[kind] = {key: tensor for key, tensor in saved.items() if key not in self._view_of}
 
     def zero_residuals(self) -> None:
         """Clears the residuals, so that not even a rollback restores them."""
@@ -266,14 +274,15 @@ class FeedbackStore:
     # Loss scaling. The state is multiplied by the scale, since gradients divided by it could underflow.
 
     def begin(self, scale: float) -> None:
-        """Scales the state for one pass over the gradients.
+        """Multiplies the state by the loss scale for one backward pass, after taking a snapshot for rollback().
 
-        A step may have several passes and is skipped as a whole, so only the first call after forget() takes a copy.
+        A step may have several passes and is skipped as a whole, so only the first call after forget() takes a
+        snapshot.
         """
         if self._snapshot is None:
             self._snapshot = _Snapshot(
                 views={view.layout: (_cloned(view.arrays), view.progress) for view in self.views},
-                unplaced={kind: _cloned(tensors) for kind, tensors in self._unplaced.items()},
+                unplaced={kind: _cloned(tensors) for kind, tensors in self._state_without_view.items()},
                 factors=dict(self._factors),
                 dense_velocities=_cloned(self.dense_velocities),
                 step=self.step,
@@ -302,18 +311,18 @@ class FeedbackStore:
                 view.progress = progress
             else:
                 for kind, array in arrays.items():
-                    moved[kind].update(_parts(layout, array))
+                    moved[kind].update(_split_by_parameter(layout, array))
                 self._factors.update(_factors_by_key(layout, progress[1]))
         for layout, view in views.items():  # These were made during the step.
             for kind, array in view.arrays.items():
-                _fill(layout, array, moved[kind])
+                _fill_array(layout, array, moved[kind])
             view.load_factors(self._factors)
-        for kind, tensors in self._unplaced.items():
+        for kind, tensors in self._state_without_view.items():
             _overwrite(tensors, moved[kind])
         _overwrite(self.dense_velocities, before.dense_velocities)
 
     def forget(self) -> None:
-        """Makes the present state final, because the optimizer has stepped."""
+        """Drops the snapshot for rollback() and the recorded loss scale, as is due once the optimizer has stepped."""
         self.scale, self._snapshot = None, None
 
     def rescale(self, scale: float | None) -> None:
@@ -324,10 +333,12 @@ class FeedbackStore:
                 part *= factor
 
     def follow(self, scale: float | torch.Tensor) -> None:
-        """Rescales the state, and clears the residuals if the scale has dropped.
+        """Rescales the state to the loss scale `scale`, and clears the residuals if the scale has dropped.
 
         A scaler lowers its scale when it skips a step, and nothing of that step may be sent later.
-        scale: may be a tensor if all state is on its GPU, which then touches the state only if the scale has changed.
+
+        scale: may be a GPU tensor if all state is on that GPU. The kernel then touches the state only if the scale has
+            changed.
         """
         if isinstance(scale, float):
             if scale < (self.scale or 0):
@@ -351,11 +362,11 @@ def _host_zeros(layout: Any, dtype: torch.dtype) -> torch.Tensor:
     return torch_zeros((layout.count,), dtype, "cpu")
 
 
-def _parts(layout: Layout, array: torch.Tensor) -> Tensors:
+def _split_by_parameter(layout: Layout, array: torch.Tensor) -> Tensors:
     return {key: layout.read(array, key) for key in layout.keys}
 
 
-def _fill(layout: Layout, array: torch.Tensor, values: Tensors) -> None:
+def _fill_array(layout: Layout, array: torch.Tensor, values: Tensors) -> None:
     clear(array)
     for key in layout.keys:
         if key in values:
@@ -391,6 +402,6 @@ def _factors_by_key(layout: Layout, factors: dict[str, Any]) -> Tensors:
     return {key: _host_copy(convert(q)) for key, q in pairs if q is not None}
 
 
-def _copied(factors: dict[str, Any]) -> dict[str, Any]:
+def _copy_factors(factors: dict[str, Any]) -> dict[str, Any]:
     # PowerSGD replaces the arrays in its list and never writes to them, so a shallow copy is enough.
     return {key: copy(value) for key, value in factors.items()}

@@ -14,10 +14,10 @@ def stream_of(like: torch.Tensor) -> Any:
 
 @contextmanager
 def on_stream(stream: Any) -> Iterator[None]:
-    """Runs the block on `stream`, in order with the current stream.
+    """Runs the block on `stream`, after the current stream's earlier work and before its later work.
 
-    torch reuses memory in the order of the stream that allocated it, so all of a bucket's work stays on its first
-    stream.
+    torch reuses memory in the order of the stream that allocated it, so all of a bucket's work must stay on the stream
+    on which it began.
     """
     if stream is None or stream == (current := torch.cuda.current_stream(stream.device)):
         yield

@@ -26,7 +26,7 @@ def warn_if_idle(operation: str, compression: Compression, parameters: Iterable[
 
 
 def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None, parameters: Iterable[Any]) -> None:
-    """Warns on rank 0 if the codec sends few elements, or only signs, of the gradient of one of these parameters.
+    """Warns on rank 0 if a sparse or sign-only codec would compress the gradient of any of these parameters.
 
     Error feedback hands the optimizer an element's gradients late and in one sum. Adam divides by their magnitude, so
     that the sum moves the parameter little further than one gradient would. SGD with momentum can diverge.
@@ -48,5 +48,8 @@ def warn_if_sparse(operation: str, rank: int, codec: Codec | Compression | None,
 
 
 def _defers_gradients(codec: Codec) -> bool:
-    """True if the codec leaves elements, or their magnitudes, to later steps. A ratio of 1 sends all of them."""
+    """True if the codec sends only signs or only some elements, and so leaves the rest to later steps.
+
+    A sparse codec with a ratio of 1 sends all elements.
+    """
     return codec.is_sign_only or getattr(codec, "ratio", 0 if codec.is_sparse else 1) != 1

@@ -9,14 +9,16 @@ from .layout import is_dense, stored_shape
 
 #: By the bytes of a weight, the share that may be zero by chance: a checkpoint in float16 has rounded some to zero,
 #: and with 16 bits an update sometimes cancels one.
-_STRAY_ZEROS = {4: 2.0**-16, 2: 2.0**-12}
+_STRAY_ZERO_FRACTION = {4: 2.0**-16, 2: 2.0**-12}
 
 
 class Zeros(NamedTuple):
     """Describes the zero weights of a matrix.
 
-    is_mask: the zeros look like a mask, to which low-rank factors would give a gradient.
-    rows: otherwise the all-zero rows, if any, such as an embedding's padding row. Factors keep those rows at zero.
+    number: how many weights are zero.
+    is_mask: the zeros look like a mask, as from pruning. Low-rank factors would give those weights a gradient.
+    rows: if they are no mask, the all-zero rows, if any, such as an embedding's padding row. Low-rank factors keep
+        those rows at zero.
     """
 
     number: int
@@ -25,31 +27,37 @@ class Zeros(NamedTuple):
 
 
 class ZeroWeights:
-    """Finds masked weights. All ranks have the same weights, and so find the same. Each search waits for a GPU."""
+    """Finds masked weights. All ranks have the same weights, so they get the same result without communicating.
+
+    On a GPU, each search blocks the host.
+    """
 
     def __init__(self) -> None:
-        self._found: dict[torch.Tensor, Zeros] = {}
+        self._zeros_by_matrix: dict[torch.Tensor, Zeros] = {}
         self._is_stale = False
 
     def begin_pass(self) -> None:
         self._is_stale = True
 
     def of(self, matrices: Sequence[torch.Tensor]) -> list[Zeros]:
-        """Returns the Zeros of each matrix. The first call of a pass searches all known matrices again."""
-        due = [*(self._found if self._is_stale else ()), *(each for each in matrices if each not in self._found)]
+        """Returns the Zeros of each matrix. The first call after begin_pass() rechecks all matrices seen so far."""
+        due = [
+            *(self._zeros_by_matrix if self._is_stale else ()),
+            *(each for each in matrices if each not in self._zeros_by_matrix),
+        ]
         self._is_stale = False
         for matrix, count in zip(due, _count_nonzero(due) if due else (), strict=True):
-            if matrix not in self._found or self._found[matrix].number != matrix.numel() - count:
-                self._found[matrix] = _classify(matrix.detach(), matrix.numel() - count)
-        return [self._found[matrix] for matrix in matrices]
+            if matrix not in self._zeros_by_matrix or self._zeros_by_matrix[matrix].number != matrix.numel() - count:
+                self._zeros_by_matrix[matrix] = _classify_zeros(matrix.detach(), matrix.numel() - count)
+        return [self._zeros_by_matrix[matrix] for matrix in matrices]
 
 
 def _count_nonzero(matrices: Sequence[torch.Tensor]) -> list[int]:
     return torch.stack([each.detach().count_nonzero().to(matrices[0].device) for each in matrices]).tolist()
 
 
-def _classify(matrix: torch.Tensor, number: int) -> Zeros:
-    stray = _STRAY_ZEROS[matrix.itemsize] * matrix.numel()
+def _classify_zeros(matrix: torch.Tensor, number: int) -> Zeros:
+    stray = _STRAY_ZERO_FRACTION[matrix.itemsize] * matrix.numel()
     if number <= stray or number == matrix.numel():  # Among zeros alone, a mask would not show.
         return Zeros(number, number > stray)
     weights = as_stored(matrix)

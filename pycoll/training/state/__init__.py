@@ -1,1 +1,1 @@
-"""State that differs between ranks, or must not: its checkpoints and its checksums. Nothing here is public."""
+"""Checkpoints of per-rank state, and checksums of state that must be equal on all ranks. Nothing here is public."""

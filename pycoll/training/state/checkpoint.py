@@ -1,4 +1,4 @@
-"""Checkpoints of several ranks: one that has all their states, checks of what is loaded, and warnings of losses."""
+"""Gathers all ranks' state dicts into one full state, checks loaded states, and warns of what cannot be restored."""
 
 import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -18,13 +18,16 @@ _RANKS_KEY = "pycoll_ranks"  # A full state has each rank's own entries under th
 
 
 def gather_states(comm: Communicator, state: State, own: Collection[str], root: int) -> State | None:
-    """Returns the full state on `root`, and None on the others. Collective. own: the keys that differ by rank."""
+    """Returns, on `root`, one state dict with every rank's own entries, and None on other ranks. Collective.
+
+    own: the keys of `state` whose values differ between ranks.
+    """
     mine = tree_map_only(Tensor, Tensor.cpu, {key: state[key] for key in own if key in state and key != BY_RANK})
     return full_state(state, comm.gather_object(mine, root))
 
 
 def full_state(state: State, by_rank: list[State] | None) -> State | None:
-    """Returns a full state made of one rank's state and each rank's own entries, or None if `by_rank` is None."""
+    """Returns `state` plus the list of each rank's own entries, `by_rank`; or None if `by_rank` is None."""
     if by_rank is None:
         return None
     state = {key: value for key, value in state.items() if key != BY_RANK}
@@ -32,10 +35,10 @@ def full_state(state: State, by_rank: list[State] | None) -> State | None:
 
 
 def states_of(saved: State | Sequence[State]) -> list[State]:
-    """Returns a state for each rank in `saved`.
+    """Returns the state dict of each rank that `saved` covers.
 
-    saved: one rank's state, a list of these, a full one, or what torch.distributed.checkpoint has loaded into a
-    per_rank() one.
+    saved: one rank's state dict, a list of them, the result of full_state(), or a per_rank() state that
+        torch.distributed.checkpoint has loaded into.
     """
     saved = unpack(saved)
     if isinstance(saved, Iterable) and not isinstance(saved, (Mapping, str, bytes, Tensor)):
@@ -49,13 +52,13 @@ def states_of(saved: State | Sequence[State]) -> list[State]:
 
 
 def state_of(saved: State | Sequence[State], rank: int) -> State:
-    """Returns this rank's state in `saved`, or another rank's if it has none there."""
+    """Returns this rank's state dict from `saved`, or another rank's if `saved` has too few."""
     states = states_of(saved)
     return states[rank % len(states)]
 
 
 def entries_of(state: Any, rank: int | None = None) -> Entries:
-    """Wraps the argument of load_state_dict() in Entries, which check it."""
+    """Wraps the argument of load_state_dict() in an Entries, whose getters validate what they return."""
     return Entries("load_state_dict", state, rank)
 
 
@@ -68,7 +71,7 @@ def dicts_in(saved: Entries, key: str, least: int = 1) -> list[Entries]:
 
 
 def check_groups(saved: Entries) -> list[int]:
-    """Checks the groups of an optimizer's state, and returns the number of parameters in each."""
+    """Checks the "param_groups" of an optimizer's state dict, and returns the number of parameters in each group."""
     groups = dicts_in(saved, "param_groups")
     for group in groups:
         if not isinstance(group.get("params"), (list, tuple)):
@@ -77,13 +80,16 @@ def check_groups(saved: Entries) -> list[int]:
 
 
 def check_torch_state(saved: Entries) -> list[int]:
-    """Raises InvalidArgument where torch's load_state_dict() would miss a key. Returns what check_groups() does."""
+    """Returns the number of parameters in each group of an optimizer's state dict.
+
+    Raises InvalidArgument unless it has the "state" and "param_groups" that torch's load_state_dict() needs.
+    """
     saved.part("state")
     return check_groups(saved)
 
 
 def check_rank(saved: Entries) -> None:
-    """Raises InvalidArgument unless the state says which rank of how many has saved it."""
+    """Raises InvalidArgument unless the state dict has a valid "rank" and "ranks" (the world size that saved it)."""
     saved.whole("rank")
     saved.whole("ranks", 1)
 

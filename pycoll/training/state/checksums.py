@@ -20,44 +20,51 @@ _LONGEST_INTERVAL = 1024  # Each repair sends whole tensors, so it doubles the i
 
 
 class Checksums:
-    """The latest checksums of this rank. An OptionWatch compares them in the message that it sends anyway."""
+    """Periodic checksums of this rank's weights, to detect ranks that have diverged.
+
+    An OptionWatch compares them between ranks, within a message that it sends anyway.
+    """
 
     def __init__(self) -> None:
         self.is_on = on_divergence() != "off"
         self.reset()
 
     def reset(self) -> None:
-        """Restarts the interval. All ranks call it at the same step, so that joined ranks have the same count."""
+        """Restarts the interval. All ranks call it at the same step, so that new ranks' step counts match the rest."""
         self.may_differ = False  # All ranks know that the tensors must be compared.
         self._interval = INTERVAL
-        self._steps = 1  # The checksums are then ready in the step before a comparison.
+        self._steps_since_checksums = 1  # The checksums are then ready in the step before a comparison.
         self._names: list[str] = []
-        self._sums: torch.Tensor | None = None
+        self._latest_checksums: torch.Tensor | None = None
 
     def advance(self, steps: int, named: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
-        self._steps += steps
-        if self.is_on and self._steps >= self._interval:
-            self._steps = 0
-            self._names, self._sums = _checksums(named)
+        self._steps_since_checksums += steps
+        if self.is_on and self._steps_since_checksums >= self._interval:
+            self._steps_since_checksums = 0
+            self._names, self._latest_checksums = _checksums(named)
 
     def latest(self) -> dict[str, int]:
         """Returns the latest checksums, by the tensors' names."""
-        return {} if self._sums is None else dict(zip(self._names, self._sums.tolist(), strict=True))
+        return (
+            {}
+            if self._latest_checksums is None
+            else dict(zip(self._names, self._latest_checksums.tolist(), strict=True))
+        )
 
     def discard(self) -> None:
         """Drops the latest checksums, once they have been compared."""
-        self._sums, self.may_differ = None, False
+        self._latest_checksums, self.may_differ = None, False
 
     def note_repair(self) -> None:
-        """Doubles the interval, after equalize() has sent tensors."""
+        """Doubles the interval between checks. Call it after equalize() has repaired tensors, which is costly."""
         self._interval = min(2 * self._interval, _LONGEST_INTERVAL)
 
 
 def equalize(caller: str, comm: Communicator, named: Sequence[tuple[str, torch.Tensor]]) -> bool:
-    """Gives all ranks rank 0's values where they differ by rounding, and returns whether any did. Collective.
+    """Gives all ranks rank 0's values of tensors that differ by rounding. Returns whether any differed. Collective.
 
-    Raises MismatchError on all ranks if a tensor differs by more.
+    Raises MismatchError on all ranks if a tensor differs by more than rounding.
     """
     own = checksums_of(tensor for _, tensor in named)
     if all_equal(comm.allreduce(extremes_of(own), "max")):
@@ -84,7 +91,10 @@ def divergence(
     values: Sequence[object],
     advice: str = "load or edit weights on all ranks alike, or before the optimizer is wrapped",
 ) -> MismatchError:
-    """Returns the error for tensors that differ between ranks. values: each rank's checksum of the first one."""
+    """Returns the MismatchError for the tensors `names`, which differ between ranks.
+
+    values: each rank's checksum of the first of these tensors.
+    """
     usual = Counter(values).most_common(1)[0][0]  # A tie goes to the lowest rank.
     outliers = named_ranks(comm.world_rank(rank) for rank, value in enumerate(values) if value != usual)
     more = f", and {counted(len(names) - 1, 'other tensor')} too" if names[1:] else ""

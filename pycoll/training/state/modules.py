@@ -29,7 +29,7 @@ def holders_of(parameters: Iterable[torch.Tensor]) -> list[torch.nn.Module]:
 
 
 def outermost(modules: list[torch.nn.Module]) -> list[torch.nn.Module]:
-    """Returns the modules that are no submodule of another. Among those of holders_of(), they are the whole models."""
+    """Returns the modules that are not a child of another in the list. For holders_of(), these are the whole models."""
     inner = {id(child) for module in modules for _, child in members_of(module, "_modules")}
     return [module for module in modules if id(module) not in inner]
 

@@ -1,4 +1,4 @@
-"""Names of parameters in a checkpoint, matched with those of a model that is wrapped differently."""
+"""Matches a checkpoint's parameter names to a model's, ignoring the prefixes that DDP and torch.compile add."""
 
 from collections.abc import Iterable
 
@@ -6,9 +6,10 @@ _WRAPPERS = ("module", "_orig_mod")  # what DistributedDataParallel and torch.co
 
 
 def match_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
-    """Returns the model's name for each saved name that has one.
+    """Maps each saved parameter name to the model's name (in `own`) for the same parameter, if there is one.
 
-    A model may itself have a part called "module". Names that differ only by such parts are paired by length.
+    The name parts "module" and "_orig_mod" are ignored. A model may itself have a submodule called "module", so names
+    that differ only by such parts are paired in order of length.
     """
     candidates = by_plain_name(own)
     matched: dict[str, str] = {}

@@ -1,4 +1,7 @@
-"""Entries of state dicts that need no torch: checked when they are loaded, and saved so that torch.load takes them."""
+"""Validates the entries of loaded state dicts, and stores NumPy arrays so that torch.load accepts them.
+
+It does not need torch.
+"""
 
 import sys
 from collections.abc import Mapping
@@ -27,7 +30,7 @@ def stored(array: Any) -> np.ndarray:
 
 
 class Entries:
-    """A state dict that `operation` is loading. Each method returns an entry, or raises InvalidArgument naming it."""
+    """Validating getters for a state dict that `operation` is loading. A bad entry raises InvalidArgument naming it."""
 
     def __init__(self, operation: str, state: Any, rank: int | None = None, prefix: str = "") -> None:
         self._operation, self._rank, self._prefix = operation, rank, prefix
@@ -41,7 +44,7 @@ class Entries:
         return self
 
     def damaged(self, cause: str) -> InvalidArgument:
-        """Returns the error for a state that no release has written."""
+        """Returns the InvalidArgument for a damaged state dict, with `cause` in its message."""
         return damaged(self._operation, "the state dict", cause, rank=self._rank)
 
     def get(self, key: Any) -> Any:
@@ -55,7 +58,7 @@ class Entries:
         return self.within(key, self.get(key))
 
     def within(self, key: Any, state: Any) -> Entries:
-        """Returns the Entries of a nested dict, in a list for example. `key` is its path in error messages."""
+        """Returns Entries for `state`, a dict nested somewhere in this one. `key` is its path in error messages."""
         return Entries(self._operation, state, self._rank, f"{self._prefix}{key}.")
 
     def whole(self, key: Any, least: int = 0) -> int:
@@ -95,7 +98,7 @@ class Entries:
         return array
 
     def wrong(self, key: Any, wanted: str) -> InvalidArgument:
-        """Returns the error for an entry that is not what is `wanted`."""
+        """Returns the InvalidArgument for an invalid entry `key`. `wanted` describes a valid value."""
         return self.damaged(f"'{self._prefix}{key}' is {_describe(self.state[key])}, wanted {wanted}")
 
 

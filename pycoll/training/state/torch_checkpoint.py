@@ -1,6 +1,7 @@
-"""An optimizer's per-rank state in torch's get_state_dict(), which keeps only "state" and "param_groups".
+"""Carries an optimizer's per-rank state through torch.distributed.checkpoint's get_state_dict().
 
-The other entries travel as an option of the first group, in a tuple so that torch does not flatten them.
+That function keeps only "state" and "param_groups". So all other entries are stored as an option of the first parameter
+group, in a tuple so that torch does not flatten them.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,8 +26,8 @@ State = dict[str, Any]
 def pack(state: State, parameters: Sequence[torch.Tensor] = (), *, has_own_state: bool = False) -> State:
     """Marks an optimizer's state as differing by rank, as per_rank() does, in a form that get_state_dict() keeps.
 
-    parameters: given if both the parameters and the wrapped optimizer's state differ between ranks. has_own_state: the
-    wrapped optimizer's state differs between ranks, but the parameters do not.
+    parameters: given if both the parameters and the wrapped optimizer's state differ between ranks.
+    has_own_state: the wrapped optimizer's state differs between ranks, but the parameters do not.
     """
     if (options := get_state_dict_options()) is None:
         return per_rank(state, parameters)
@@ -65,7 +66,10 @@ def unpack_optional(state: State, key: str) -> Any:
 
 
 def unpack(saved: Any) -> Any:
-    """Returns the ranks' states from what torch has loaded of pack() or per_rank(), and anything else unchanged."""
+    """Undoes pack() or per_rank() after torch has loaded a checkpoint, and returns a list of the ranks' states.
+
+    A state that has no per-rank entries is returned as a dict. Anything that was not packed is returned unchanged.
+    """
     if is_loaded(saved) and isinstance(saved[BY_RANK], Mapping):
         return [state for (state,) in saved[BY_RANK].values()]
     match saved:

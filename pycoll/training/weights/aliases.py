@@ -1,4 +1,7 @@
-"""Tensors that share memory: tied weights, overlapping views, shared mappings. Tensors are named by their positions."""
+"""Finds tensors that share memory: tied weights, overlapping views and shared mappings.
+
+The functions identify tensors by their indices in the given list.
+"""
 
 import re
 from bisect import bisect
@@ -9,14 +12,17 @@ from .tensors import Tensor
 
 
 def ties_of(tensors: Sequence[Tensor]) -> dict[int, int]:
-    """Maps each tensor that repeats an earlier one to the first of them."""
+    """Maps the index of each tensor that is the same view of memory as an earlier one to the first such index."""
     first: dict[object, int] = {}
     found = (first.setdefault((x.device, x.address, x.strides, x.description), i) for i, x in enumerate(tensors))
     return {i: earlier for i, earlier in enumerate(found) if earlier != i}
 
 
 def tied_groups(count: int, ties_by_rank: Iterable[dict[int, int]]) -> list[list[int]]:
-    """Partitions the tensors by the ties of all ranks. These can differ, because casting a state dict unties it."""
+    """Partitions the indices of `count` tensors into groups that are tied (share memory) on any rank.
+
+    Ties can differ between ranks, because casting a state dict to another dtype unties its tensors.
+    """
     groups = [[i] for i in range(count)]
     for one, other in {pair for ties in ties_by_rank for pair in ties.items()}:
         merged = sorted({*groups[one], *groups[other]})
@@ -26,7 +32,7 @@ def tied_groups(count: int, ties_by_rank: Iterable[dict[int, int]]) -> list[list
 
 
 def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
-    """Returns the tensors whose address ranges intersect, other than by a tie, or that may overlap themselves."""
+    """Returns the indices of tensors whose address ranges intersect, other than by a tie, or that may self-overlap."""
     found = {i for i, x in enumerate(tensors) if _repeats_memory(x)}
     reach, furthest = ("", 0), -1
     extents = ((x.extent(), i) for i, x in enumerate(tensors) if i not in ties and x.bits.nbytes)
@@ -39,7 +45,7 @@ def overlapping(tensors: Sequence[Tensor], ties: dict[int, int]) -> set[int]:
 
 
 def in_shared_memory(tensors: Sequence[Tensor]) -> set[int]:
-    """Returns the tensors that another process may write: those in a shared mapping, or on a device (CUDA IPC)."""
+    """Returns the indices of tensors that another process may write: in a shared mapping or on a device (CUDA IPC)."""
     try:
         maps = Path("/proc/self/maps").read_bytes()
     except OSError:
@@ -49,7 +55,7 @@ def in_shared_memory(tensors: Sequence[Tensor]) -> set[int]:
 
 
 def _repeats_memory(x: Tensor) -> bool:
-    """True of the results of expand() and unfold(), where a stride is shorter than what the smaller ones span."""
+    """Returns whether the elements may share memory, judging by its strides, as after expand() or unfold()."""
     span = x.bits.itemsize
     for stride, n in sorted(zip(map(abs, x.strides), x.bits.shape, strict=True)):
         if n > 1 and stride < span:

@@ -1,4 +1,4 @@
-"""Tensors cut into blocks, each of which has its own digest and patch."""
+"""Cuts tensors into blocks. Each block has its own digest, and is updated by its own patch (encoded difference)."""
 
 import math
 from collections.abc import Sequence
@@ -16,7 +16,10 @@ BLOCK_BYTES = 256 << 10  # Two versions fit in the L2 cache, so a digest after c
 
 
 class Block:
-    """A slice of a tensor. It has several views if other ranks tie tensors that are separate on this one."""
+    """A slice of a tensor, which is hashed and updated as a unit.
+
+    If other ranks tie tensors that are separate on this rank, the block has a view into each of those tensors.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], views: Sequence[Any], *, may_overlap: bool, is_shared: bool) -> None:
         self.tensors, self._views = tensors, views
@@ -35,9 +38,10 @@ class Block:
             _write(view, content)
 
     def patch(self, patch: bytes, sign: int, digest: int) -> None:
-        """Applies a patch, or undoes it if `sign` is -1. digest: that of the right result, to detect a damaged patch.
+        """Applies a patch if `sign` is 1, or undoes it if `sign` is -1.
 
-        A patch must not be added twice, so shared memory gets only a result that has been checked.
+        digest: the expected digest of the result. A block in shared memory is written only if the result matches it,
+            since another receiver may have applied the same patch already.
         """
         content = self.read().copy() if self.is_shared else self.read()
         _core.apply_delta(content, patch, self.width, sign)
@@ -59,23 +63,23 @@ class Block:
 
 
 def blocks_of(tensors: Sequence[Tensor], groups: Sequence[Sequence[int]], ties: dict[int, int]) -> list[Block]:
-    """Returns the blocks of each group of tied tensors. ties: those of this rank."""
+    """Cuts each group of tied tensors into blocks. ties: the result of ties_of() on this rank."""
     blocks, overlaps, shared = [], overlapping(tensors, ties), in_shared_memory(tensors)
     for group in groups:
         tied = [tensors[i] for i in group]
         separate = [tensors[i].bits for i in group if i not in ties]
         make = partial(Block, tied, may_overlap=not overlaps.isdisjoint(group), is_shared=not shared.isdisjoint(group))
-        blocks += [make(views) for views in zip(*map(_cut, separate), strict=True)]
+        blocks += [make(views) for views in zip(*map(_cut_into_blocks, separate), strict=True)]
     return blocks
 
 
-def _cut(x: Any) -> list[Any]:
+def _cut_into_blocks(x: Any) -> list[Any]:
     """Cuts an array into blocks by its shape alone, since strides may differ between ranks."""
     if x.nbytes <= BLOCK_BYTES or not x.ndim:
         return [x] if x.nbytes else []
     if rows := BLOCK_BYTES * len(x) // x.nbytes:
         return [x[at : at + rows] for at in range(0, len(x), rows)]
-    return [view for row in range(len(x)) for view in _cut(x[row, ...])]
+    return [view for row in range(len(x)) for view in _cut_into_blocks(x[row, ...])]
 
 
 def _write(view: Any, content: np.ndarray) -> None:

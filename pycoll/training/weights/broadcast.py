@@ -1,4 +1,4 @@
-"""The public call: ranks compare their arguments, transfer the weights, and report what a failure has left."""
+"""broadcast_weights(): ranks compare their arguments, transfer the weights, and report their state after a failure."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from .tensors import tensors_of
 from .transfer import Transfer
 
 _CALLER = "broadcast_weights"
-_STATES = {
+_STATE_TEXTS = {
     "old": "the old weights",
     "new": "the new weights",
     "mixed": "partly updated weights, which must not be used",
@@ -55,7 +55,7 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
         Error: the transfer failed. The exception's attribute `weights` says what this rank has: "old", "new" or
             "mixed". The next successful call repairs any of them.
     """
-    call = _Call(weights, root, key)
+    call = _BroadcastCall(weights, root, key)
     try:
         if comm is None:
             with torchs_world() as world:
@@ -71,13 +71,15 @@ def broadcast_weights(weights: Any, root: int = 0, *, comm: Any = None, key: str
     except BaseException as error:
         vars(error)["weights"] = call.state
         if isinstance(error, Error) and not isinstance(error, (InvalidArgument, MismatchError)):
-            error.args = (f"{_CALLER}: {str(error).removeprefix(f'{_CALLER}: ')}; this rank has {_STATES[call.state]}",)
+            error.args = (
+                f"{_CALLER}: {str(error).removeprefix(f'{_CALLER}: ')}; this rank has {_STATE_TEXTS[call.state]}",
+            )
         elif call.state == "mixed":
-            log.warning("%s: after %r this rank has %s", _CALLER, error, _STATES[call.state])
+            log.warning("%s: after %r this rank has %s", _CALLER, error, _STATE_TEXTS[call.state])
         raise
 
 
-class _Call:
+class _BroadcastCall:
     """One call of broadcast_weights().
 
     `state` says which weights this rank has ("old", "new" or "mixed"), and persists when survivors retry the call.
@@ -100,7 +102,7 @@ class _Call:
         return recovery.run(lambda: self.run(recovery.comm), follow_root)
 
     def run(self, comm: Communicator) -> int:
-        key, blocks = self._agree(comm)
+        key, blocks = self._agree_on_blocks(comm)
         if comm.size == 1 or not blocks:
             return 0
         transfer, role = Transfer(comm, self._root, blocks), None
@@ -113,7 +115,7 @@ class _Call:
             raise
         finally:
             if isinstance(role, Receiver):
-                self._finish(role)
+                self._keep_or_roll_back(role)
         if missing.any():
             block, rank = np.argwhere(missing)[0].tolist()
             raise TransportError(
@@ -122,7 +124,7 @@ class _Call:
             )
         return transfer.nbytes
 
-    def _finish(self, receiver: Receiver) -> None:
+    def _keep_or_roll_back(self, receiver: Receiver) -> None:
         before, self.state = self.state, "mixed"  # It stays so if the rollback is interrupted.
         try:
             if receiver.is_complete():
@@ -133,8 +135,11 @@ class _Call:
             if self.state != "old":
                 receiver.raise_versions()
 
-    def _agree(self, comm: Communicator) -> tuple[object, list[Block]]:
-        """Returns the key of the root's copy, and blocks that have the same sizes on all ranks."""
+    def _agree_on_blocks(self, comm: Communicator) -> tuple[object, list[Block]]:
+        """Checks that the ranks' arguments match. Returns the key of the root's cached copy, and the weights' blocks.
+
+        The blocks have the same sizes on all ranks. Collective.
+        """
         with agreement(comm, _CALLER) as facts:
             facts["root"] = self._root = check_whole(_CALLER, "root", self._root, 0, comm.size - 1)
             if comm.rank == self._root:

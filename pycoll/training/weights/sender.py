@@ -1,7 +1,8 @@
-"""The root's copy of the weights that it sent last, and the patches from there to the current ones.
+"""The root's side of broadcast_weights(): a copy of the weights sent last, and patches from it to the current ones.
 
-A patch has the gaps between changed elements and their differences, in exponential Golomb codes. A block gets none, and
-travels in full, if three quarters of it have changed or the patch would exceed half of its size.
+A patch lists the gaps between changed elements and the differences of their values, in exponential Golomb codes. A
+block gets no patch, and is sent in full, if three quarters of it have changed or the patch would exceed half of its
+size.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +16,10 @@ from .blocks import BLOCK_BYTES, Block
 
 
 class Delta(NamedTuple):
-    """A block's digests before and after. The patch is empty if there is no change, too much, or no earlier version."""
+    """A block's digests before and after an update, and the patch between the two versions.
+
+    The patch is empty if the block is unchanged, has changed too much, or has no earlier version.
+    """
 
     old: int
     new: int
@@ -25,14 +29,14 @@ class Delta(NamedTuple):
 class Sender:
     def __init__(self, sizes: list[int]) -> None:
         self.sizes = sizes
-        self._begins = [0, *accumulate(sizes)]
-        self._copy = np.empty(self._begins[-1], np.uint8)
+        self._block_offsets = [0, *accumulate(sizes)]
+        self._last_sent_weights = np.empty(self._block_offsets[-1], np.uint8)
         self._digests: dict[int, int] = {}  # Only blocks whose copy is complete have one.
 
     def content(self, batch: Sequence[int]) -> np.ndarray:
-        """Returns the bytes of these blocks, whose numbers ascend. It is a view if they are consecutive."""
+        """Returns the concatenated bytes of the blocks with the ascending indices `batch`; a view if consecutive."""
         if batch[-1] - batch[0] == len(batch) - 1:
-            return self._copy[self._begins[batch[0]] : self._begins[batch[-1] + 1]]
+            return self._last_sent_weights[self._block_offsets[batch[0]] : self._block_offsets[batch[-1] + 1]]
         return np.concatenate([self.content([i]) for i in batch])
 
     def deltas(self, blocks: Sequence[Block]) -> Iterator[Delta]:

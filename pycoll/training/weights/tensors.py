@@ -45,7 +45,7 @@ def tensors_of(weights: Any, *, writable: bool) -> list[Tensor]:
         )
     state = {name: x for name, x in state.items() if x is not None}  # A module's extra state may be None.
     tensors = [
-        _view(plain if len(names) == 1 else f"{plain} ({number})", state[name])
+        _view_as_bits(plain if len(names) == 1 else f"{plain} ({number})", state[name])
         for plain, names in sorted(by_plain_name(state).items())
         for number, name in enumerate(names)
     ]
@@ -59,9 +59,11 @@ def _check_writable(state: Mapping[str, Any], model: Any) -> None:
     identities = set(map(id, own))
     for name, x in state.items():
         if isinstance(x, np.ndarray) and not x.flags.writeable:
-            raise _invalid(name, "read-only, wanted a writable array on a receiver")
+            raise _invalid_tensor_error(name, "read-only, wanted a writable array on a receiver")
         if model is not None and id(x) not in identities and not _is_view(x, own):
-            raise _invalid(name, "no parameter or buffer of the model; pass its state_dict(), and load that afterwards")
+            raise _invalid_tensor_error(
+                name, "no parameter or buffer of the model; pass its state_dict(), and load that afterwards"
+            )
 
 
 def _is_view(x: Any, tensors: list[Any]) -> bool:
@@ -69,16 +71,20 @@ def _is_view(x: Any, tensors: list[Any]) -> bool:
     return bool(torch_of(x)) and x.untyped_storage().data_ptr() in storages
 
 
-def _view(name: str, x: Any) -> Tensor:
+def _view_as_bits(name: str, x: Any) -> Tensor:
     if torch := torch_of(x):
         if is_sharded(x):
-            raise _invalid(
+            raise _invalid_tensor_error(
                 name, f"a {type(x).__name__}, wanted a plain tensor; gather the weights first, {_GATHER_ADVICE}"
             )
         if torch.nn.parameter.is_lazy(x) or x.is_quantized or x.is_nested or x.is_conj() or x.is_neg():
-            raise _invalid(name, "an uninitialized, quantized, nested or conjugated tensor, wanted a plain one")
+            raise _invalid_tensor_error(
+                name, "an uninitialized, quantized, nested or conjugated tensor, wanted a plain one"
+            )
         if why := lacks_storage(x):
-            raise _invalid(name, f"{why}; gather the weights first, {_GATHER_ADVICE}" if "sharded" in why else why)
+            raise _invalid_tensor_error(
+                name, f"{why}; gather the weights first, {_GATHER_ADVICE}" if "sharded" in why else why
+            )
         # NumPy lacks bfloat16 and float8. Only complex128 has no integer of its size.
         bits = x.detach().view(getattr(torch, f"int{8 * x.itemsize}", x.dtype))
         bits = bits.numpy() if x.is_cpu else bits
@@ -87,9 +93,9 @@ def _view(name: str, x: Any) -> Tensor:
         bits = np.asarray(x).view(f"{'i' if x.itemsize in (1, 2, 4, 8) else 'V'}{x.itemsize}")
         place = "cpu", x.ctypes.data, x.strides
     else:
-        raise _invalid(name, f"a {type(x).__name__}, wanted a torch tensor or a NumPy array of numbers")
+        raise _invalid_tensor_error(name, f"a {type(x).__name__}, wanted a torch tensor or a NumPy array of numbers")
     return Tensor(name, f"{str(x.dtype).removeprefix('torch.')}{list(x.shape)}", x, bits, *place)
 
 
-def _invalid(name: str, why: str) -> InvalidArgument:
+def _invalid_tensor_error(name: str, why: str) -> InvalidArgument:
     return InvalidArgument(f"broadcast_weights: '{name}' is {why}")

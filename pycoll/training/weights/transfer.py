@@ -1,7 +1,8 @@
 """The messages of one broadcast of weights.
 
-The root broadcasts every block's digests and patch while it encodes later blocks. Then all ranks say which blocks they
-still lack. If there are any, they get those whole and say it again, which confirms the result.
+The root broadcasts every block's digests and patch while it encodes later blocks. Then all ranks report which blocks
+they still lack. If any are lacking, the root sends those blocks in full, and the ranks report again to confirm the
+result.
 """
 
 import struct
@@ -17,7 +18,7 @@ from .receiver import Receiver
 from .sender import Delta, Sender
 
 TAG = 0x7FFF_5754  # Programs are unlikely to use it for their own messages.
-_RECORD = struct.Struct("<QQI")  # The old digest, the new digest, and the length of the patch that follows.
+_DELTA_HEADER = struct.Struct("<QQI")  # The old digest, the new digest, and the length of the patch that follows.
 _MIN_MESSAGE_BYTES, _MESSAGE_BYTES, _IN_FLIGHT_BYTES = 64 << 10, 1 << 20, 2 << 20
 
 
@@ -30,7 +31,7 @@ class Transfer:
         self.nbytes = 0
 
     def run(self, role: Sender | Receiver) -> np.ndarray:
-        """Returns bool[blocks, ranks], the same on all ranks: which blocks still differ from the root's."""
+        """Runs the transfer. Returns bool[blocks, ranks], equal on all ranks: True where a block is still wrong."""
         if isinstance(role, Sender):
             self._send_deltas(role)
         else:
@@ -48,12 +49,12 @@ class Transfer:
     def _send_deltas(self, sender: Sender) -> None:
         message = bytearray()
         for count, (old, new, patch) in enumerate(sender.deltas(self._blocks), 1):
-            message += _RECORD.pack(old, new, len(patch)) + patch
+            message += _DELTA_HEADER.pack(old, new, len(patch)) + patch
             # Short messages let receivers start early. They grow while the link is busy, as in Nagle's algorithm.
             busy = self._in_flight and not self._in_flight[-1][0].done()
             if len(message) >= (_MESSAGE_BYTES if busy else _MIN_MESSAGE_BYTES) or count == len(self._blocks):
                 for part in np.array([len(message)], np.int64), np.frombuffer(message, np.uint8):
-                    self._track(self._comm.broadcast(part, self._root, wait=False), part.nbytes)
+                    self._add_in_flight(self._comm.broadcast(part, self._root, wait=False), part.nbytes)
                 self.nbytes += len(message)
                 message = bytearray()
 
@@ -64,8 +65,8 @@ class Transfer:
             message, at = self._comm.broadcast(np.empty(size, np.uint8), self._root).tobytes(), 0
             self.nbytes += size
             while at < size:
-                old, new, length = _RECORD.unpack_from(message, at)
-                at += _RECORD.size + length
+                old, new, length = _DELTA_HEADER.unpack_from(message, at)
+                at += _DELTA_HEADER.size + length
                 receiver.apply(i, Delta(old, new, message[at - length : at]))
                 i += 1
 
@@ -76,7 +77,7 @@ class Transfer:
         return np.unpackbits(table, axis=1, count=len(mine)).view(bool).T
 
     def _batches(self, missing: np.ndarray) -> Iterator[tuple[tuple[int, ...], list[int]]]:
-        """Yields ranks, and a message's worth of the blocks that exactly these ranks lack."""
+        """Yields (ranks, block indices): about one message's worth of blocks that exactly these ranks lack."""
         by_ranks: dict[tuple[int, ...], list[int]] = {}
         for i in np.flatnonzero(missing.any(axis=1)).tolist():
             by_ranks.setdefault(tuple(np.flatnonzero(missing[i]).tolist()), []).append(i)
@@ -103,10 +104,10 @@ class Transfer:
         if place:
             comm.recv(message, chain[place - 1], tag=TAG)
         if place < len(ranks):
-            self._track(comm.send(message, chain[place + 1], tag=TAG, wait=False), message.nbytes)
+            self._add_in_flight(comm.send(message, chain[place + 1], tag=TAG, wait=False), message.nbytes)
         self.nbytes += message.nbytes
 
-    def _track(self, work: Work, nbytes: int) -> None:
+    def _add_in_flight(self, work: Work, nbytes: int) -> None:
         self._drain(_IN_FLIGHT_BYTES)
         self._in_flight.append((work, nbytes))
 

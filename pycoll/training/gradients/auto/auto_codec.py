@@ -1,7 +1,7 @@
 """codec="auto": when it measures and decides, how it checks a choice, and what it tells the user.
 
-Models share a choice only within a process group, because only the collectives of one group have the same order on all
-ranks. Their common step ends when one of them begins its next pass.
+Several models share one choice of codec only if they use the same process group, because only the collectives of one
+group have the same order on all ranks. Their common step ends when one of them begins its next backward pass.
 """
 
 import math
@@ -28,7 +28,7 @@ VERSION = 1  # The version of the entry "auto" in a state dict.
 #: These are unbiased, and so need no residual.
 STOCHASTIC = {"int8": Int8(rounding="stochastic"), "int4": Int4(rounding="stochastic")}
 
-_FIRST_DECISIONS = (1, 2, 4, 8, 12, 16)  # The first decisions follow these steps.
+_FIRST_DECISION_STEPS = (1, 2, 4, 8, 12, 16)  # The first decisions follow these steps.
 # A probe precedes the first step if its gradients should take so long, or on an unknown link if they are so many.
 _EARLY_PROBE_SECONDS, _EARLY_PROBE_ELEMENTS = 0.2, 1 << 23
 # Later decisions are so many steps apart, or several times that if latency is high.
@@ -39,13 +39,18 @@ _UNUSUAL_FACTOR = 2.0  # Collectives that take so many times as long, or as shor
 # Another choice must promise to save this share. The first steps allocate and compile, and so say little.
 _HYSTERESIS, _MAX_HYSTERESIS, _FIRST_HYSTERESIS = 0.03, 0.1, 0.25
 # Ties go to exact gradients, and then to the smaller quantizer: its shorter step is more certain than its extra steps.
-_PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])), *FACTORED)
+_CODEC_PREFERENCE = (NONE, *(codec for codec, _ in reversed(AVERAGING[1:])), *FACTORED)
 _BACKOFF_FACTOR = 8  # A choice that did not pay is not tried until the run is so many times as long.
 _TRIAL_STEPS, _CLEAR_LOSS_FACTOR = 6, 1.5  # A new choice has so many steps to pay, or two if it loses by this factor.
 
 
 class _Change(NamedTuple):
-    """A codec change that has not yet proved faster: the former codec, its step times, and the step of the change."""
+    """A codec change that has not yet proved faster.
+
+    codec: the former codec.
+    step: the step times with the former codec.
+    number: the number of the step at which the codec changed.
+    """
 
     codec: str
     step: Step
@@ -53,10 +58,12 @@ class _Change(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """The link and the step times on which a decision is based.
+    """The link estimate and the step times from which the next codec is chosen.
 
-    is_new: the link is not the one of the last decision. since: when measuring began, by this rank's clock.
-    is_alarm: the probe was made because collectives took an unusual time.
+    is_probed: the link was probed for this decision.
+    is_new: the probe was the first, or found that the link's speed has changed.
+    since: when measuring began, by this rank's clock.
+    is_alarm: the probe was made because collectives took unusually long or short.
     """
 
     link: LinkEstimate | None
@@ -78,11 +85,12 @@ def is_networked(comm: Channel) -> bool:
 
 
 class AutoCodec(Codec):
-    """A codec that delegates to the one chosen last, and keeps the measurements for the next choice.
+    """Implements codec="auto": delegates to the codec chosen last, and keeps the measurements for the next choice.
 
+    caller: the prefix of log lines.
     error_reset: the program allows error reset, which gives each rank its own weights and so changes a script's
-    semantics.
-    is_stochastic: codecs round stochastically instead of keeping a residual. caller: the prefix of its log lines.
+        semantics.
+    is_stochastic: codecs round stochastically instead of keeping a residual.
     """
 
     block = Int8.block  # It is a multiple of Int4's.
@@ -96,8 +104,8 @@ class AutoCodec(Codec):
         self.optimizers: Iterable[Any] = ()  # The optimizers that are known to take the gradients.
         #: What each reducer that shares this choice has sent in the present step, by the number of the bucket.
         self.sent: dict[object, dict[int, Contents]] = {}
-        self._announced: Choice | None = None
-        self._has_suggested = False
+        self._announced: Choice | None = None  # The choice that was logged last.
+        self._has_suggested = False  # The advice to use delay=1 has been logged.
         self.restart()
 
     def __repr__(self) -> str:
@@ -117,7 +125,7 @@ class AutoCodec(Codec):
         return AutoCodec(self.caller, error_reset=self._error_reset, is_stochastic=self._is_stochastic)
 
     def restart(self) -> None:
-        """Discards all measurements. All ranks call it at the same step, so that joined ranks get equal counters."""
+        """Discards all measurements. All ranks call it at the same step, so that new ranks' counters match the rest."""
         # The step count, the step of the next decision, and that of the last probe.
         self._steps, self._decision_step, self._probe_step = 0, 1, 0
         self._alarm_step: int | None = None  # The last step whose collectives took an unusual time.
@@ -136,19 +144,19 @@ class AutoCodec(Codec):
     def _forget_link(self) -> None:
         self._usual_send_range: tuple[float, float] | None = None  # in seconds, under the present choice
         self._unproven_change: _Change | None = None
-        self._retry_at: dict[str, int] = {}
+        self._retry_at: dict[str, int] = {}  # For each suspended codec, the step from which it may be chosen again.
         self._hysteresis, self._tried = _HYSTERESIS, set[Choice]()
 
     # Measuring.
 
     def noted(self) -> list[Contents]:
-        """Returns the buckets that the present step has sent so far."""
+        """Returns a description of each bucket that has been sent so far in the current step."""
         return [each for buckets in self.sent.values() for each in buckets.values()]
 
     def count_step(self, matrices: Sequence[Any] = ()) -> bool:
         """Counts a step, and returns whether all ranks must now call measure() and decide().
 
-        matrices: as in Workload.
+        matrices: the compressed parameters, if their gradients could be sent as low-rank factors.
         """
         self._steps += 1
         self._sample_weights(matrices)
@@ -193,8 +201,8 @@ class AutoCodec(Codec):
     def _is_probe_due(self, step: Step) -> bool:
         """Returns whether a routine probe of the link is due.
 
-        Compressed payloads may be too short to reveal that the link has become faster. Dense steps do reveal it, so
-        without a codec probes only correct noise, and become rarer.
+        Compressed payloads may be too short to reveal that the link has become faster. Uncompressed steps do reveal it,
+        so while no codec is chosen, probes only correct measurement noise, and become rarer.
         """
         if self._link is None:
             return True
@@ -237,7 +245,10 @@ class AutoCodec(Codec):
         return self.choice == CHOICES[0] and not self._steps
 
     def first_choice(self, comm: Channel, work: Workload) -> Choice:
-        """Returns the choice for the first step, before that sends anything. The caller applies it. Collective."""
+        """Returns the choice of codec for the first step, before any gradient is sent. Collective.
+
+        The caller applies the choice.
+        """
         if _reason_against_codecs(comm, work) or not _may_take_long(comm, work):
             return self.choice
         since = time.perf_counter()
@@ -258,7 +269,7 @@ class AutoCodec(Codec):
         link, step = measured.link, measured.step
         present, is_first = self.choice, self._steps == 1
         self._record_measurement(measured, work)
-        revert_reason = self._check_change(step)
+        revert_reason = self._suspend_codec_if_slower(step)
         # The first step may not start error reset. Nor may it end the choice of a checkpoint.
         work = work._replace(allows_error_reset=work.allows_error_reset and not is_first)
         choice = (
@@ -277,7 +288,7 @@ class AutoCodec(Codec):
         if may_suggest and comm.rank == 0 and not self._has_suggested and (advice := advice_to_delay(step)):
             self._has_suggested = True
             log.warning("%s: %s", self.caller, advice)
-        self._decision_step = self._next_decision(link, step)
+        self._decision_step = self._next_decision_step(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
 
@@ -297,7 +308,7 @@ class AutoCodec(Codec):
             probed = self._probed_send_seconds(link, work)[0] if link and self.choice in AVERAGING else 0.0
             self._usual_send_range = max(sending, probed), sending
 
-    def _next_decision(self, link: LinkEstimate | None, step: Step) -> int:
+    def _next_decision_step(self, link: LinkEstimate | None, step: Step) -> int:
         """Returns the step of the next decision. Each costs a round trip, so they are rarer at high latency."""
         intervals = 1
         if link and link.latency > _HIGH_LATENCY_SECONDS:
@@ -305,7 +316,7 @@ class AutoCodec(Codec):
                 link.latency / (_PROBE_TIME_FRACTION * _INTERVAL_STEPS * max(step.seconds, _HIGH_LATENCY_SECONDS))
             )
         later = self._steps + _INTERVAL_STEPS * min(intervals, _MAX_INTERVALS)
-        return next((each for each in _FIRST_DECISIONS if each > self._steps), later)
+        return next((each for each in _FIRST_DECISION_STEPS if each > self._steps), later)
 
     def _note_change(self, choice: Choice, step: Step) -> None:
         if choice in self._tried:  # The link is the same, so noise has misled one of the decisions.
@@ -316,7 +327,7 @@ class AutoCodec(Codec):
         if not (choice.error_reset or self.choice.error_reset or is_ruled_out):
             self._unproven_change = _Change(self.choice.codec, step, self._steps)
 
-    def _check_change(self, step: Step) -> str:
+    def _suspend_codec_if_slower(self, step: Step) -> str:
         """Suspends a new codec for a while if even its fastest step is worse than the former codec's typical step.
 
         Returns the reason for the log, or "" if the codec stays.
@@ -336,26 +347,29 @@ class AutoCodec(Codec):
         return f"{self.choice} did not pay off: a step took {now}, compared with {then} before the change"
 
     def _with_hysteresis(self, step: Step) -> Step:
-        """Returns `step` with predictions that favour the present codec, and that omit the suspended codecs."""
+        """Returns `step` with its predicted times biased towards the current codec, and without suspended codecs."""
         steps = {codec: each for codec, each in step.predicted.items() if self._retry_at.get(codec, 0) <= self._steps}
         if self.choice.codec not in steps and self._unproven_change:
             steps = {self._unproven_change.codec: self._unproven_change.step.seconds}
         elif not self.choice.error_reset:
-            steps = {codec: each / (1 - self._margin(codec)) for codec, each in steps.items()}
+            steps = {codec: each / (1 - self._required_saving(codec)) for codec, each in steps.items()}
         return step._replace(predicted=steps)
 
-    def _margin(self, codec: str) -> float:
-        """Returns the share of a step that a change to `codec` must save. A one-sided margin prevents flapping."""
+    def _required_saving(self, codec: str) -> float:
+        """Returns the fraction of the step time that switching to `codec` must save.
+
+        The margin is smaller towards a preferred codec than away from it, which prevents switching back and forth.
+        """
         present = self.choice.codec
         if codec == present:
             return 0.0
         if self._steps <= 2:
             return _FIRST_HYSTERESIS
-        is_preferred = _PREFERENCE.index(codec) < _PREFERENCE.index(present)
+        is_preferred = _CODEC_PREFERENCE.index(codec) < _CODEC_PREFERENCE.index(present)
         return self._hysteresis - _HYSTERESIS * is_preferred
 
     def announce(self, rank: int, choice: Choice, cause: str) -> None:
-        """Logs a new choice on rank 0, as a warning, since only those show by default."""
+        """Logs a new choice of codec on rank 0. It logs a warning, since lower levels are hidden by default."""
         if choice != self._announced and rank == 0:
             rounding = " and stochastic rounding" * (self._is_stochastic and choice != CHOICES[0])
             reason = cause + explanation_of(choice)
@@ -376,9 +390,9 @@ class AutoCodec(Codec):
             self.announce(rank, choice, cause)
 
     def resume_averaging(self, choice: Choice | None) -> None:
-        """Adopts a checkpoint's choice in a front end without error reset.
+        """Adopts a checkpoint's choice of codec, for a caller that does not support error reset.
 
-        If the front end does not offer that choice, it uses its strongest codec instead.
+        If that choice is not available here, it takes the available quantizer with the fewest bits.
         """
         if choice:
             own = list(map(Choice, self._codecs))
@@ -386,7 +400,10 @@ class AutoCodec(Codec):
 
 
 def read_choice(state: Entries, key: str = "auto") -> Choice | None:
-    """Returns the choice in a saved AutoCodec.state_dict(), or None if `key` is missing. Raises InvalidArgument."""
+    """Returns the Choice in the AutoCodec.state_dict() saved under `key`, or None if `key` is missing.
+
+    Raises InvalidArgument if that entry is damaged, or from a later release.
+    """
     if key not in state.state:
         return None
     saved = state.part(key)
@@ -405,7 +422,7 @@ def _reason_against_codecs(comm: Channel, work: Workload) -> str:
 
 
 def _may_take_long(comm: Channel, work: Workload) -> bool:
-    """Returns whether a step's dense gradients may take longer than a probe."""
+    """Returns whether sending one step's uncompressed gradients may take longer than probing the link."""
     if speed := None if work.across else link_speed(comm):
         return bool(sum(work.sizes) * work.like.itemsize >= _EARLY_PROBE_SECONDS * speed.rate)
     return sum(work.sizes) >= _EARLY_PROBE_ELEMENTS

@@ -1,4 +1,7 @@
-"""The codecs among which "auto" and `pycoll advise` choose, and their rule: the shortest time to the dense loss."""
+"""The candidate codecs of codec="auto" and `pycoll advise`.
+
+The best candidate is the one that takes the least time to reach the loss of uncompressed (dense) training.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -37,7 +40,7 @@ WORTHWHILE = {4: 2.1, 2: 1.35}
 
 
 class Choice(NamedTuple):
-    """A candidate of "auto", given as the arguments of DistributedOptimizer that train in the same way."""
+    """A setting that codec="auto" can choose. Its fields are the DistributedOptimizer arguments that select it."""
 
     codec: str
     error_reset: bool = False
@@ -54,14 +57,14 @@ CHOICES = (*AVERAGING[:3], *RESETTING, *AVERAGING[3:], *FACTORING)
 
 
 def is_muon(optimizer: Any) -> bool:
-    """Returns whether this is one of the many Muon optimizers, by its class names or its groups' usual flag."""
+    """Returns whether this is a Muon optimizer, judging by its class names or a parameter group's "use_muon" flag."""
     names = [kind.__name__.lower() for kind in type(optimizer).__mro__]
     groups = getattr(optimizer, "param_groups", ())
     return any("muon" in name for name in names) or any(group.get("use_muon") for group in groups)
 
 
 def is_sgd(optimizer: Any) -> bool:
-    """Returns whether this is SGD or a variant, by its class names. These diverge with a delay."""
+    """Returns whether this is SGD or LARS, judging by its class names. Those optimizers diverge with delay=1."""
     return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__ for word in ("sgd", "lars"))
 
 
@@ -78,9 +81,10 @@ def factors_suit(shapes: Sequence[tuple[int, int]]) -> bool:
 
 
 def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool = False) -> Mapping[str, float]:
-    """Returns each codec's share of extra steps on so many hosts. More than 32 count as 32.
+    """Returns, by codec, the fraction of additional steps needed to reach the loss of uncompressed training.
 
-    A host's ranks add their gradients before they encode, so only hosts count.
+    hosts: the number of hosts; more than 32 count as 32. Ranks do not count, since a host's ranks add their gradients
+        before they encode.
     """
     factor = float(np.interp(math.log2(hosts), np.log2(list(HOST_FACTORS)), list(HOST_FACTORS.values())))
     table = MUON_EXTRA_STEPS if has_muon else FINE_TUNING_EXTRA_STEPS if is_fine_tuning else EXTRA_STEPS | FACTORED
@@ -93,7 +97,10 @@ def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool =
 def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:
     """Returns the predicted speedup of delay=1 in the time to a given loss, or 0 if the speedup is too small.
 
+    step: the seconds of a step without the delay.
+    compute: the part of `step` that is not spent waiting for the network.
     exchange: the seconds that a step's collectives take if nothing overlaps them.
+    delay_steps: the fraction of additional steps that training needs with the delay.
     """
     delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + delay_steps)
     return step / delayed if step > _MIN_DELAY_GAIN * delayed > 0 else 0.0
@@ -108,5 +115,8 @@ def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_ST
 
 
 def best_of(steps: Mapping[str, float], extra_steps: Mapping[str, float] = EXTRA_STEPS) -> str:
-    """Returns the codec that reaches the dense loss soonest. steps: the seconds of a step with each candidate."""
+    """Returns the codec that reaches the loss of uncompressed training in the least time.
+
+    steps: by codec, the seconds of one step.
+    """
     return min(steps, key=lambda codec: cost_of(codec, steps[codec], extra_steps))

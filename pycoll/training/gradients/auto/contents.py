@@ -1,4 +1,4 @@
-"""What "auto" needs to know of the buckets that a step sends."""
+"""Describes a step's gradient buckets, so that codec="auto" can choose a codec for them."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
@@ -10,9 +10,10 @@ from .link_probe import Workload
 class Contents(NamedTuple):
     """Describes one bucket of gradients for codec="auto".
 
-    like: an array with the gradients' dtype and device. elements: the number of elements that a codec would compress.
-    splits: with a codec, the bucket's uncompressed gradients would need a collective of their own. matrices: the
-    compressed parameters, if the front end could send their gradients as low-rank factors.
+    like: an array with the gradients' dtype and device.
+    elements: the number of elements that a codec would compress.
+    splits: with a codec, the bucket's uncompressed gradients would need a collective of their own.
+    matrices: the compressed parameters, if the optimizer or hook could send their gradients as low-rank factors.
     """
 
     like: Any

@@ -16,9 +16,10 @@ _MAX_FACTORED_ELEMENTS, _MAX_FACTORED_ELEMENTS_ON_GPU = 1 << 22, 1 << 25
 
 
 def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
-    """Returns the codec's seconds per element of a bucket of `count`, timed on the GPU of `like`, and waits for it.
+    """Returns the seconds per element that encoding and decoding `count` elements takes on the GPU of `like`.
 
-    In an all-reduce, a rank encodes as many elements as it has, and decodes up to twice as many.
+    It times one encode and two decodes, since in an all-reduce a rank encodes as many elements as it has, and decodes
+    up to twice as many. It waits for the GPU.
     """
     import torch
 
@@ -36,9 +37,10 @@ def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
 
 
 def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
-    """Returns the seconds per element of all arithmetic of "lowrank" for this shape: products and elimination.
+    """Returns the measured seconds per element that the "lowrank" codec computes for a matrix of this shape.
 
-    like: a tensor of torch with the gradients' type and device.
+    like: a torch tensor with the gradients' dtype and device.
+    rank: the rank of the factors.
     """
     import torch
 
@@ -64,7 +66,7 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
 
 
 def _min_seconds(call: Callable[[], object], like: Any) -> float:
-    """Returns the shortest of a few runs of `call`. On a GPU it uses events, which leave out the host's delay."""
+    """Returns the shortest time of a few runs of `call`. On a GPU it uses CUDA events, to exclude host overhead."""
     import torch
 
     seconds = []

@@ -1,4 +1,4 @@
-"""What "auto" knows of low-rank factors for a model: whether they suit it, their bits, and their arithmetic."""
+"""Estimates for codec="auto" whether low-rank codecs suit a model, and their traffic and compute time."""
 
 import math
 from collections.abc import Sequence
@@ -15,9 +15,11 @@ _SAMPLED_MATRICES, _SAMPLE_SIZE = 8, 128
 class FactorCosts(NamedTuple):
     """The traffic and the compute time that each low-rank codec would cost for a model.
 
-    bits: by codec, the bits per compressed element. seconds: by codec, this rank's compute time per step. are_allowed:
-    "auto" may choose these codecs. movement: the largest change of the weight matrices in one step, relative to their
-    norm (the median over sampled matrices).
+    bits: by codec, the bits per compressed element.
+    seconds: by codec, this rank's compute time per step.
+    are_allowed: codec="auto" may choose these codecs.
+    movement: the largest change of the weight matrices in one step, relative to their norm (the median over sampled
+        matrices).
     """
 
     bits: dict[str, float]
@@ -54,7 +56,8 @@ class FactorWatch:
     def costs(self, matrices: Sequence[Any], *, are_used: bool) -> FactorCosts | None:
         """Returns the costs of low-rank codecs, or None (on all ranks) if the matrices' shapes rule them out.
 
-        are_used: factors are the present choice, perhaps from a checkpoint, so the shapes do not rule them out.
+        are_used: a low-rank codec is already in use, perhaps from a checkpoint, so costs are returned whatever the
+            shapes.
         """
         if not matrices:
             return None

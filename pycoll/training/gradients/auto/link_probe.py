@@ -17,11 +17,11 @@ from ....comm.internal import await_devices
 from .candidates import NONE, WORTHWHILE
 from .device_costs import kernel_seconds
 
-_FIRST_ELEMENTS, _MAX_ELEMENTS = 1 << 16, 1 << 21
+_FIRST_TRIAL_ELEMENTS, _MAX_ELEMENTS = 1 << 16, 1 << 21
 # A shorter collective would measure the burst that a rate limiter lets through, or the latency.
 _MIN_SECONDS, _MIN_LATENCIES = 0.02, 4
 _REPEATS, _REPEAT_SECONDS = range(2, 7), 0.1  # A codec is timed for about so long.
-_LONG_SECONDS = 0.2  # Where dense elements took longer, the codecs get fewer bytes, and the dense time stands.
+_LONG_TRIAL_SECONDS = 0.2  # Where dense elements took longer, the codecs get fewer bytes, and the dense time stands.
 _NOISE_FACTOR = 1.25  # The gains that two probes find can differ by this factor.
 _CHANGE_FACTOR = 1.5  # Rates that differ by this factor are of different links.
 _LOSSLESS_GAIN = 1.5  # Lossless compression makes a dense byte at most so many times as fast as an encoded one.
@@ -29,17 +29,21 @@ _NETWORK_SECONDS_PER_BYTE = 1e-9  # The network stack takes a processor for abou
 
 
 class Workload(NamedTuple):
-    """Describes the gradients that a front end sends in a step, and how it sends them.
+    """Describes the gradients that an optimizer or hook sends in a step, and how it sends them.
 
-    sizes: the compressed elements of each bucket. like: an array with the gradients' dtype and device.
-    senders: the number of ranks or hosts that send a payload of error reset.
+    sizes: the number of compressed elements in each bucket.
+    like: an array with the gradients' dtype and device.
+    senders: the number of ranks or hosts that send weight changes under error reset.
     is_compiled: the step is one compiled call, as in Keras.
-    blocks: the backward pass waits for each collective. scatters: the collectives are reduce-scatters.
-    across: a communicator between groups that share the link, as the shards of HSDP do, and that therefore decide
-    together. is_networked: one of those groups communicates over a network.
-    has_muon, has_sgd: this rank has seen such an optimizer step with the gradients.
-    matrices: the compressed parameters, if this front end could send their gradients as low-rank factors.
-    is_delayed: the buckets are sent during the next step. may_delay: the optimizers would allow that.
+    blocks: the backward pass waits for each collective.
+    scatters: the collectives are reduce-scatters.
+    across: a communicator between groups that share the link, as the shards of HSDP do, and that therefore choose a
+        codec together.
+    is_networked: one of those groups communicates over a network.
+    has_muon, has_sgd: this rank has seen a Muon optimizer, or an SGD optimizer, step with these gradients.
+    matrices: the compressed parameters, if their gradients could be sent as low-rank factors.
+    is_delayed: the buckets are sent during the next step (delay=1).
+    may_delay: the optimizers would allow delay=1.
     """
 
     sizes: Sequence[int]
@@ -70,10 +74,11 @@ class Workload(NamedTuple):
 class LinkEstimate(NamedTuple):
     """A probe's result: the time that each codec takes on this link.
 
-    seconds: by codec, a collective's seconds per element. processor: the part of `seconds` that is computation, on a
-    rank's CPU or on a GPU and its host together.
-    latency: the seconds of an empty collective. cost: the seconds that the probe took. itemsize: the bytes of an
-    uncompressed element.
+    seconds: by codec, a collective's seconds per element.
+    processor: by codec, the part of `seconds` that is computation, on a rank's CPU or on a GPU and its host together.
+    latency: the seconds of an empty collective.
+    cost: the seconds that the probe took.
+    itemsize: the bytes of an uncompressed element.
     """
 
     seconds: Mapping[str, float]
@@ -95,7 +100,7 @@ class LinkEstimate(NamedTuple):
         return self.seconds[NONE] > factor * WORTHWHILE[self.itemsize] * min(self.seconds.values())
 
     def has_rate(self, dense: float) -> bool:
-        """Returns whether `dense`, in seconds per dense element, matches this link within noise."""
+        """Returns whether `dense`, a time in seconds per uncompressed element, matches this estimate within noise."""
         return self.seconds[NONE] / _CHANGE_FACTOR <= dense <= self.seconds[NONE] * _CHANGE_FACTOR
 
     def best(self, later: LinkEstimate) -> LinkEstimate:
@@ -106,9 +111,9 @@ class LinkEstimate(NamedTuple):
 
 
 def reduced(comm: Channel, across: Communicator | None, numbers: Any, op: Literal["avg", "max"]) -> Any:
-    """Reduces `numbers` over all ranks that decide together. Collective.
+    """Reduces `numbers` over all ranks that choose a codec together: by `op` over `comm`, then by max over `across`.
 
-    Between groups that share a link it takes the maximum, since a step waits for the last of them.
+    Collective. `across` connects groups that share a link, and a step waits for the slowest of those groups.
     """
     result = comm.allreduce(np.array(numbers, np.float64), op)
     return result if across is None else across.allreduce(result, "max")
@@ -116,7 +121,7 @@ def reduced(comm: Channel, across: Communicator | None, numbers: Any, op: Litera
 
 def latency_of(comm: Channel, across: Communicator | None = None) -> float:
     """Returns the seconds of an empty all-reduce, the same on all ranks. Collective."""
-    times = [_timed(lambda: comm.allreduce(np.zeros(1), "max")) for _ in range(4)]
+    times = [_time_call(lambda: comm.allreduce(np.zeros(1), "max")) for _ in range(4)]
     return float(reduced(comm, across, times, "avg").min())
 
 
@@ -125,17 +130,20 @@ def probe(
 ) -> LinkEstimate:
     """Times each codec on the link, and returns the same estimate on all ranks. Collective.
 
-    known: an earlier estimate, which is returned at once if its rate still holds.
-    rate: the bytes a second that the link is believed to carry, or 0. It saves trials that would be too short.
-    Times are means over the ranks, since a late rank finds its data waiting, and an early one waits as much longer.
+    Times are averaged over the ranks: a late rank measures too little, since its data is already waiting, and an early
+    rank correspondingly too much.
+
+    known: an earlier estimate. If the uncompressed time still matches it, it is returned without timing the codecs.
+    rate: the link's expected bytes per second, or 0. It is used to skip trials that would be too short to measure.
     """
     begin, most, latency = time.perf_counter(), min(max(work.sizes), _MAX_ELEMENTS), latency_of(comm, work.across)
     enough = max(_MIN_SECONDS, _MIN_LATENCIES * latency)
-    count = min(most, max(_FIRST_ELEMENTS, int(rate * enough / work.like.itemsize / 2)))
+    count = min(most, max(_FIRST_TRIAL_ELEMENTS, int(rate * enough / work.like.itemsize / 2)))
     while True:
         trial = _Trial(comm, work, None, count)
         first, second = reduced(comm, work.across, [trial.run(), trial.run()], "avg")[:, 0].tolist()
-        dense = second if first > _LONG_SECONDS else min(first, second)  # The first has used up a limiter's burst.
+        # The first has used up a limiter's burst.
+        dense = second if first > _LONG_TRIAL_SECONDS else min(first, second)
         if dense >= enough or count == most:
             break
         count = min(most, int(count * min(16.0, 1.3 * enough / max(dense - latency, 1e-6))))
@@ -144,7 +152,7 @@ def probe(
     widths = np.array(
         [most_bytes(codec, _MAX_ELEMENTS) / _MAX_ELEMENTS if codec else work.like.itemsize for codec in codecs.values()]
     )
-    share = min(max(_LONG_SECONDS, 2 * enough) / dense, 1)
+    share = min(max(_LONG_TRIAL_SECONDS, 2 * enough) / dense, 1)
     counts = np.clip(share * count * work.like.itemsize // widths, 1, most)
     trials = [_Trial(comm, work, codec, int(each)) for codec, each in zip(codecs.values(), counts, strict=True)]
     repeats = min(max(int(_REPEAT_SECONDS / dense), _REPEATS[0]), _REPEATS[-1])
@@ -169,9 +177,12 @@ def probe(
 def without_noise(seconds: np.ndarray, widths: np.ndarray, kinds: Sequence[type]) -> np.ndarray:
     """Returns the codecs' measured times per element, corrected by their exactly known bytes per element.
 
-    widths: the bytes per element. kinds: the codecs' classes. Index 0 is uncompressed. A short payload may have passed
-    a rate limiter as a burst, and so seem too fast. Codecs of one class differ only in their transfer time, and by less
-    than the noise of a probe.
+    A short payload may have passed a rate limiter as a burst, and so seem too fast. Codecs of one class differ only in
+    their transfer time, and by less than the noise of a probe.
+
+    seconds: each codec's measured time per element. Index 0 is uncompressed, in all three arguments.
+    widths: each codec's bytes per element.
+    kinds: each codec's class.
     """
     wire = seconds[0] * widths / widths[0]
     further = wire[:, None] - wire
@@ -185,21 +196,23 @@ class _Trial:
     def __init__(self, comm: Channel, work: Workload, codec: Codec | None, count: int) -> None:
         count += -count % comm.size if work.scatters else 0
         # Gaussian numbers gain as much from lossless compression as gradients do. Repeating them is no further gain.
-        x = np.resize(np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST_ELEMENTS), np.float32), count)
+        x = np.resize(
+            np.random.default_rng(comm.rank).standard_normal(min(count, _FIRST_TRIAL_ELEMENTS), np.float32), count
+        )
         self._comm, self._x = comm, x if isinstance(work.like, np.ndarray) else work.like.new_tensor(x)
-        self._across = work.across
+        self._cross_group_comm = work.across
         self._shard = work.like.new_empty(count // comm.size) if work.scatters else None
         self._feedback = Feedback(self._x if codec and not work.scatters else None)
         self._options: dict[str, Any] = {"codec": codec, "feedback": self._feedback} if codec else {}
 
     def run(self) -> tuple[float, float]:
         """Runs the collective, and returns its total seconds and the seconds spent on encoding and decoding."""
-        if self._across:  # Groups that share the link must use it at the same time, as they do in a step.
-            self._across.barrier()
-        whole, report = _timed(self._call), self._feedback.report
+        if self._cross_group_comm:  # Groups that share the link must use it at the same time, as they do in a step.
+            self._cross_group_comm.barrier()
+        whole, report = _time_call(self._run_collective), self._feedback.report
         return whole, report["encode_seconds"] + report["decode_seconds"]
 
-    def _call(self) -> None:
+    def _run_collective(self) -> None:
         if self._shard is None:
             self._comm.allreduce(self._x, "avg", **self._options)
         else:
@@ -207,7 +220,7 @@ class _Trial:
         await_devices(self._comm)
 
 
-def _timed(call: Callable[[], object]) -> float:
+def _time_call(call: Callable[[], object]) -> float:
     begin = time.perf_counter()
     call()
     return time.perf_counter() - begin

@@ -6,7 +6,7 @@ from .step_model import Step
 
 
 def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
-    """Returns a clause that says why "auto" has made this choice."""
+    """Returns the part of a log message that says why codec="auto" has made this choice."""
     if link is None:
         return f"communication takes only {duration(step.sending)} of a step of {duration(step.seconds)}"
     if not link.is_slow:
@@ -23,7 +23,7 @@ def cause_of(link: LinkEstimate | None, step: Step, choice: Choice) -> str:
 
 
 def explanation_of(choice: Choice) -> str:
-    """Returns a clause on what the codec sends, or "" if its name says that."""
+    """Returns the part of a log message that says what the codec sends, or "" if its name makes that clear."""
     family, _, bits = choice.codec.partition(":")
     sends = {"elias": "quantized gradients", "lowrank": "low-rank factors of the gradients"}.get(family)
     return f"; {choice.codec} sends {sends}, at {bits} bits per element" if sends else ""

@@ -36,7 +36,7 @@ _FIRST_COMPUTE_SECONDS, _FIRST_FACTORS_SECONDS = 0.2, 4.0
 
 # These are about error reset.
 _RESET_EXTRA_STEPS = 0.2  # It needs about so many more steps on the training suite.
-_SWAP_SECONDS = 5e-9  # It takes about so long for each element on a CPU.
+_SWAP_SECONDS_PER_ELEMENT = 5e-9  # It takes about so long for each element on a CPU.
 _RESET_OVERLAP = 0.5  # Its exchange may take this share of a step.
 _RESET_MARGIN = 1.4  # A milder codec must also suit a link that is so much slower, or noise would cause flapping.
 
@@ -44,12 +44,15 @@ _RESET_MARGIN = 1.4  # A milder codec must also suit a link that is so much slow
 class Step(NamedTuple):
     """The measured and predicted times of the latest steps, in seconds.
 
-    seconds: a typical step. fastest: the fastest step. compute: a step without its waits. sending: the time in
-    collectives.
+    seconds: a typical step.
+    fastest: the fastest step.
+    compute: a step without its waits for the network.
+    sending: the time in collectives.
     outside: the time before the first bucket and after the last collective, which no codec affects.
-    predicted: a typical step with each codec. It is empty unless a probe has found a slow link.
-    exchange: the probed time of the present codec's collectives if nothing overlapped them.
-    extra_steps: by codec, the fraction of additional steps needed to reach a loss. delay_steps: the same for delay=1.
+    predicted: by codec, a typical step. It is empty unless a probe has found a slow link.
+    extra_steps: by codec, the fraction of additional steps needed to reach a given loss.
+    exchange: the probed time of the current codec's collectives if nothing overlapped them.
+    delay_steps: the fraction of additional steps needed with delay=1.
     """
 
     seconds: float
@@ -86,7 +89,7 @@ def shared_step(
     own.append(factors.movement if factors and not work.has_sgd else math.inf)
     codecs, exchange = [], 0.0
     if link:
-        costs = _Costs(link, work, factors)
+        costs = _CodecCosts(link, work, factors)
         codecs = list(costs.link.seconds) * link.is_slow
         exchange = 0.0 if ran_under.error_reset else costs.exchange(ran_under.codec)
         own += [
@@ -98,7 +101,7 @@ def shared_step(
     seconds, fastest, compute, least, outside, has_muon, movement, *predicted = shared
     is_fine_tuning = movement < FINE_TUNING_MOVEMENT
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon), is_fine_tuning=is_fine_tuning)
-    by_codec = _candidates(codecs, predicted, extra_steps)
+    by_codec = _seconds_by_candidate(codecs, predicted, extra_steps)
     delay_steps = FINE_TUNING_DELAY_STEPS if is_fine_tuning else DELAY_STEPS
     return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, delay_steps)
 
@@ -109,7 +112,7 @@ def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: Fact
     It favours dense gradients, by assuming that their transfer fully overlaps the computation and that a codec's
     transfer does not overlap it at all.
     """
-    costs = _Costs(link, work, factors)
+    costs = _CodecCosts(link, work, factors)
     codecs, dense = list(costs.link.seconds), max(_FIRST_COMPUTE_SECONDS, costs.exchange(NONE))
     own = [
         _FIRST_COMPUTE_SECONDS + costs.exchange(c) + costs.arithmetic(c) if costs.allows(c) else math.inf
@@ -117,7 +120,7 @@ def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: Fact
     ]
     has_muon, *predicted = reduced(comm, work.across, [work.has_muon, *own], "max").tolist()
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon))
-    by_codec = _candidates(codecs, predicted, extra_steps) | {NONE: dense} if link.is_slow else {}
+    by_codec = _seconds_by_candidate(codecs, predicted, extra_steps) | {NONE: dense} if link.is_slow else {}
     return Step(
         dense, dense, _FIRST_COMPUTE_SECONDS, costs.exchange(NONE), _FIRST_COMPUTE_SECONDS, by_codec, extra_steps
     )
@@ -127,18 +130,20 @@ def first_step_needs_factors(link: LinkEstimate, work: Workload) -> bool:
     return sum(work.sizes) * link.seconds.get(_FACTOR_REFERENCE_CODEC, 0) > _FIRST_FACTORS_SECONDS
 
 
-def _candidates(codecs: Sequence[str], seconds: Sequence[float], extra_steps: Mapping[str, float]) -> dict[str, float]:
+def _seconds_by_candidate(
+    codecs: Sequence[str], seconds: Sequence[float], extra_steps: Mapping[str, float]
+) -> dict[str, float]:
     return {c: each for c, each in zip(codecs, seconds, strict=True) if c in extra_steps and each < math.inf}
 
 
-class _Costs:
+class _CodecCosts:
     """The transfer time and the compute time of each codec.
 
     Low-rank codecs are not probed: their transfer time is computed from their known number of bits.
     """
 
     def __init__(self, link: LinkEstimate, work: Workload, factors: FactorCosts | None) -> None:
-        self.link, self._work, self._factors = link, work, factors
+        self.link, self._workload, self._factor_costs = link, work, factors
         if factors:
             seconds_per_bit = link.seconds[_FACTOR_REFERENCE_CODEC] / named(_FACTOR_REFERENCE_CODEC).bits
             seconds = {codec: bits * seconds_per_bit for codec, bits in factors.bits.items()}
@@ -147,19 +152,19 @@ class _Costs:
             )
 
     def allows(self, codec: str) -> bool:
-        return codec not in FACTORED or bool(self._factors and self._factors.are_allowed)
+        return codec not in FACTORED or bool(self._factor_costs and self._factor_costs.are_allowed)
 
     def arithmetic(self, codec: str) -> float:
         """Returns the seconds that the training thread spends on the codec's factors in a step."""
-        return self._factors.seconds.get(codec, 0.0) if self._factors else 0.0
+        return self._factor_costs.seconds.get(codec, 0.0) if self._factor_costs else 0.0
 
     def exchange(self, codec: str) -> float:
         """Returns the seconds of a step's collectives if all buckets are ready at once."""
-        return self.link.latency * (1 + (codec in FACTORED)) + sum(self._work.sizes) * self.link.seconds[codec]
+        return self.link.latency * (1 + (codec in FACTORED)) + sum(self._workload.sizes) * self.link.seconds[codec]
 
     def replay(self, step: StepTime, ran_under: Choice, codec: str) -> float:
         """Returns the seconds that a step, which ran under the choice `ran_under`, would have taken with `codec`."""
-        link, work, present = self.link, self._work, ran_under.codec
+        link, work, present = self.link, self._workload, ran_under.codec
         if ran_under.error_reset:  # It has no buckets, so none is known to overlap the backward pass.
             return step.seconds - step.waited + self.exchange(codec) + self.arithmetic(codec)
         if present in FACTORED:  # Its buckets all end with the last one.
@@ -180,9 +185,10 @@ class _Costs:
 
 
 def _finish_time(step: StepTime, link: LinkEstimate, work: Workload, present: str, codec: str) -> float:
-    """Returns when the step's last collective would end with `codec`.
+    """Predicts when the last collective of a step measured with the codec `present` would end with `codec`.
 
-    The collectives share the link, and what they compute delays the later gradients.
+    The result is in seconds after the step's first bucket was ready. The collectives share the link, and their encoding
+    and decoding delays later gradients.
     """
     ready = done = delay = 0.0
     more_latency = link.latency * ((codec != NONE) - (present != NONE))
@@ -202,15 +208,17 @@ def _finish_time(step: StepTime, link: LinkEstimate, work: Workload, present: st
 
 
 def choose(link: LinkEstimate | None, step: Step, work: Workload, present: Choice) -> Choice:
-    """Returns the best choice. link: None if no codec could pay.
+    """Returns the codec, with or without error reset, that is predicted to train fastest.
 
-    It is a pure function of numbers that all ranks share, so that all decide alike.
+    It is a pure function of numbers that all ranks share, so that all ranks choose the same.
+
+    link: None if no codec could save time.
     """
     must_reset = work.is_compiled and present.error_reset  # Error reset cannot end within a compiled step.
     if link is None or not link.is_slow:
         return RESETTING[0] if must_reset else Choice(NONE)
     best = best_of(step.predicted, step.extra_steps)
-    swaps = 0.0 if work.is_cuda or present.error_reset else _SWAP_SECONDS * sum(work.sizes)
+    swaps = 0.0 if work.is_cuda or present.error_reset else _SWAP_SECONDS_PER_ELEMENT * sum(work.sizes)
     resetting = (step.compute + swaps) * (2 if work.is_compiled else 1 + _RESET_EXTRA_STEPS)
     if not (
         must_reset or (work.allows_error_reset and resetting < cost_of(best, step.predicted[best], step.extra_steps))
@@ -222,7 +230,10 @@ def choose(link: LinkEstimate | None, step: Step, work: Workload, present: Choic
 
 
 def _mildest_reset_codec(seconds_per_byte: float, compute: float, work: Workload) -> int:
-    """Returns the index in RESETTING of the mildest codec whose exchange overlaps fully, or else of the fastest."""
+    """Returns the index in RESETTING of the least compressing codec whose transfer is hidden behind computation.
+
+    If no transfer is hidden, it returns the index of the fastest codec.
+    """
     times = []
     for choice in RESETTING:
         codec = codec_of_fragment(named(choice.codec))

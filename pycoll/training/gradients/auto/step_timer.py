@@ -18,10 +18,11 @@ _KEPT_STEPS = 8  # Only so many of the latest steps count.
 class BucketTime(NamedTuple):
     """The size and the timing of one bucket in a step.
 
-    elements: the number that a codec would compress. splits: with a codec, the other elements would need a collective
-    of their own.
-    ready: the seconds from the step's first bucket until this one was ready. seconds: the duration of its collective,
-    without the wait for earlier collectives, or None if its end was not observed.
+    elements: the number of elements that a codec would compress.
+    ready: the seconds from the step's first bucket until this one was ready.
+    seconds: the duration of its collective, without the wait for earlier collectives, or None if its end was not
+        observed.
+    splits: with a codec, the uncompressed elements would need a collective of their own.
     """
 
     elements: int
@@ -33,8 +34,8 @@ class BucketTime(NamedTuple):
 class StepTime(NamedTuple):
     """The timing of one step.
 
-    seconds: the whole step, including data loading, accumulation and the optimizer. waited: the seconds spent waiting
-    after the last bucket was ready.
+    seconds: the whole step, including data loading, accumulation and the optimizer.
+    waited: the seconds spent waiting after the last bucket was ready.
     """
 
     seconds: float
@@ -81,26 +82,32 @@ class StepTimer:
         return lambda: setattr(bucket, "end", self._now())
 
     def end_step(self) -> None:
-        """Records the end of a step, while no bucket is pending. Only the first call after a step's buckets counts."""
+        """Records the end of a step. Call it when no bucket is pending.
+
+        Does nothing if no bucket has been recorded since the last call.
+        """
         if self._buckets:
             now = self._now()
             self._steps.append(_Step(self._begin, now, self._paused, self._buckets))
             self._begin, self._paused, self._buckets = now, 0.0, []
 
     def note_wait(self, seconds: float) -> None:
-        """Records the seconds that the next step has waited for the last step's delayed buckets."""
+        """Records how long training waited for the last finished step's buckets, which delay=1 sends a step late."""
         if self._steps:
             self._steps[-1].waited = seconds
 
     def steps(self) -> list[StepTime]:
-        """Returns the steps since reset().
+        """Returns the timings of the latest steps since reset().
 
-        It waits for the device to reach the last one's end, but not for later work.
+        On a GPU it waits for the end of the last recorded step, but not for later work.
         """
         return [_times_of(step) for step in self._steps]
 
     def reset(self, paused: float) -> None:
-        """Forgets the steps that have ended. paused: seconds of the present one that were not spent on training."""
+        """Forgets the finished steps.
+
+        paused: seconds to exclude from the current step's time, because they were not spent on training.
+        """
         self._steps.clear()
         self._paused += paused
 
@@ -127,19 +134,19 @@ class StepTimer:
 
 def _times_of(step: _Step) -> StepTime:
     first, done, times = step.buckets[0].ready, 0.0, []
-    whole = _seconds(first, step.end)
+    whole = _seconds_between(first, step.end)
     for bucket in step.buckets:
-        ready, seconds = _seconds(first, bucket.ready), None
+        ready, seconds = _seconds_between(first, bucket.ready), None
         if bucket.end is not None:
             start = max(ready, done)
-            done = max(start, min(_seconds(first, bucket.end), whole))
+            done = max(start, min(_seconds_between(first, bucket.end), whole))
             seconds = done - start
         times.append(BucketTime(bucket.elements, ready, seconds, bucket.splits))
     waited = (whole if times[-1].seconds is None else done) - times[-1].ready if step.waited is None else step.waited
-    return StepTime(max(_seconds(step.begin, step.end) - step.paused, waited), waited, times)
+    return StepTime(max(_seconds_between(step.begin, step.end) - step.paused, waited), waited, times)
 
 
-def _seconds(begin: Any, end: Any) -> float:
+def _seconds_between(begin: Any, end: Any) -> float:
     if isinstance(end, float):
         return float(end - begin)
     begin.synchronize()
