@@ -8,9 +8,9 @@ if TYPE_CHECKING:
 
 
 def find_and_then(callback: Any, finder: Any, name: str, path: Any, target: Any) -> Any:
-    """Finds a module by the finders after `finder`, and makes its loader call callback(module) after the import.
+    """Finds a module with the finders after `finder` in sys.meta_path, and has callback(module) run after its import.
 
-    Returns the module's spec, or None.
+    Returns the module's spec, or None if no finder has it.
     """
     later = (each for each in sys.meta_path[sys.meta_path.index(finder) + 1 :] if hasattr(each, "find_spec"))
     spec: Any = next(filter(None, (each.find_spec(name, path, target) for each in later)), None)

@@ -1,7 +1,7 @@
 """Start-up hooks that activate pycoll in a JAX program that does not import it. See docs/reference/keras.md.
 
-Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize() by an
-entry point. Neither imports anything until it is needed.
+Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize()
+through an entry point. Both functions import pycoll only once it is needed.
 """
 
 import os
@@ -49,7 +49,7 @@ class _Finder:
 
     @classmethod
     def offer_library(cls, _jaxlib: Any) -> None:
-        """Points MPITRAMPOLINE_LIB at pycoll's library, just before jaxlib loads its compiled code, which reads it."""
+        """Points MPITRAMPOLINE_LIB at pycoll's library, just before jaxlib's compiled code reads that variable."""
         if _is_replacement_enabled() and "MPITRAMPOLINE_LIB" not in os.environ:
             try:
                 # Python loads it first: the trampoline would bind its symbols in another order, or exit on an error.

@@ -1,7 +1,7 @@
 """Patches torch, so that process groups that would use Gloo use pycoll instead. See docs/reference/torch.md.
 
 The groups still report their backend as "gloo", which torch and frameworks read as "tensors are on the CPU". pycoll is
-imported with the first such group, so a process that makes none does not pay for the import.
+imported when the first such group is created, so a process that creates none does not pay for the import.
 """
 
 import functools
@@ -21,7 +21,7 @@ from .state import gloo_replaced_by, keeps_gloo, secured_by, wants_encryption
 IN_PLACE_OF_GLOO = object()
 _VARIABLE = "PYCOLL_REPLACE_GLOO"
 #: torch batches messages, splits groups and connects eagerly for these only in a process group of its own class.
-_ACCELERATED = {"nccl", "xccl", "ucc"}
+_ACCELERATOR_BACKENDS = {"nccl", "xccl", "ucc"}
 #: A user who starts a job with an MPI launcher has chosen to trust its network.
 _MPI_VARIABLES = {"OMPI_COMM_WORLD_SIZE", "PMI_RANK", "PMIX_RANK"}
 #: Whether torch is making a group that may use Gloo: one with a backend that the user chose, or that stays on Gloo.
@@ -31,7 +31,7 @@ _allows_gloo = ContextVar("allows_gloo", default=False)
 class _Obstacle(NamedTuple):
     """The reason why a process group must stay on Gloo, and the remedy.
 
-    is_chosen: the reason is a choice of the program or its user.
+    is_chosen: the program or its user chose a setting that needs Gloo. False if pycoll failed to replace Gloo.
     """
 
     reason: str
@@ -40,7 +40,10 @@ class _Obstacle(NamedTuple):
 
 
 def install(load_backend: Callable[[], object]) -> None:
-    """Patches torch's factory of process groups, and Gloo's constructor for groups that bypass it. Call it once."""
+    """Patches torch's factory of process groups to create pycoll's groups in place of Gloo's. Call it once.
+
+    It also patches ProcessGroupGloo's constructor, to report or refuse Gloo groups that bypass the factory.
+    """
     if hasattr(c10d, "_new_process_group_helper"):
         make = c10d._new_process_group_helper
 
@@ -64,10 +67,15 @@ def is_supported() -> bool:
 
 
 def refuse_earlier_groups() -> None:
-    """Raises InvalidArgument if a Gloo process group exists already. A secure job calls this before install()."""
+    """Raises InvalidArgument if a Gloo process group exists already.
+
+    A secure job (PYCOLL_SECURE or PYCOLL_IDENTITY is set) calls this before install().
+    """
     if any("gloo" in config for config in getattr(c10d._world, "pg_backend_config", {}).values()):
         variable = secured_by()
-        _refuse("Gloo", f"{variable} was set after torch was imported", f"set {variable} before Python starts")
+        _refuse_plaintext(
+            "Gloo", f"{variable} was set after torch was imported", f"set {variable} before Python starts"
+        )
 
 
 def report_groups() -> None:
@@ -97,13 +105,13 @@ def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_bac
     backends = config.get_device_backend_map()
     others = set(backends.values()) - {"gloo"}
     if "gloo" in backends.values() and keeps_gloo():  # Only a secure job comes here then.
-        _refuse("Gloo", f"{_VARIABLE} is off", "unset it")
+        _refuse_plaintext("Gloo", f"{_VARIABLE} is off", "unset it")
     if "gloo" not in backends.values() or _needs_torchs_group(others, call.arguments):
         _check_other_backends(asked, set(backends.values()), is_first=is_first)
-        return _make_unchanged(make, call)
+        return _make_group_unchanged(make, call)
     if obstacle := _find_obstacle(call.arguments) or _obstacle_to_loading(load_backend):
         _check_gloo_fallback(obstacle, is_first=is_first)
-        return _make_unchanged(make, call)
+        return _make_group_unchanged(make, call)
     # torch stops at the first backend that is a whole group, as pycoll's is, which then makes the others itself.
     mixed = [f"{device}:pycoll" for device, name in backends.items() if name == "gloo"]
     mixed += [f"{device}:{name}" for device, name in backends.items() if name != "gloo"]
@@ -114,12 +122,12 @@ def _make_group(make: Callable[..., Any], call: inspect.BoundArguments, load_bac
         c10d._world.pg_map[group] = asked, store
         c10d._world.pg_backend_config[group] = str(config)
         world = c10d._world.default_pg
-        if is_first and _is_variable_set() and "gloo" not in c10d._world.pg_backend_config.get(world, ""):
+        if is_first and _is_replace_gloo_set() and "gloo" not in c10d._world.pg_backend_config.get(world, ""):
             _print_once(f"{_VARIABLE} is on: Gloo's process groups run over pycoll")
     return group, store
 
 
-def _make_unchanged(make: Callable[..., Any], call: inspect.BoundArguments) -> Any:
+def _make_group_unchanged(make: Callable[..., Any], call: inspect.BoundArguments) -> Any:
     token = _allows_gloo.set(True)  # With TORCH_DISTRIBUTED_DEBUG, even NCCL's groups compare their calls over Gloo.
     try:
         return make(*call.args, **call.kwargs)
@@ -129,22 +137,25 @@ def _make_unchanged(make: Callable[..., Any], call: inspect.BoundArguments) -> A
 
 def _needs_torchs_group(others: set[str], arguments: dict[str, Any]) -> bool:
     """Returns whether the group's backends besides Gloo, `others`, need a process group of torch's own class."""
-    return bool(others & _ACCELERATED or (others and (arguments.get("backend_options") or arguments.get("device_id"))))
+    return bool(
+        others & _ACCELERATOR_BACKENDS or (others and (arguments.get("backend_options") or arguments.get("device_id")))
+    )
 
 
 def _check_other_backends(asked: str, names: set[str], *, is_first: bool) -> None:
     """Checks the backends of a process group that pycoll does not replace, and warns of unencrypted ones.
 
-    A job that wants encryption may use the backends that the program has named. An unencrypted backend that torch has
-    chosen by default raises InvalidArgument, unless an MPI launcher started the job and the job is not secure.
+    If the job wants encryption, an unencrypted backend is allowed only if the program has named it. One that torch has
+    chosen by default raises InvalidArgument, unless an MPI launcher started the job and neither PYCOLL_SECURE nor
+    PYCOLL_IDENTITY asks for a secure job.
     """
-    plain = sorted(names & {"gloo", "mpi", *_ACCELERATED})
+    plain = sorted(names & {"gloo", "mpi", *_ACCELERATOR_BACKENDS})
     if wants_encryption() and set(plain) - {"gloo"}:
         backends = " and ".join("Gloo" if name == "gloo" else name.upper() for name in plain)
         by_mpi = os.environ.keys() & _MPI_VARIABLES and not secured_by()
         if asked == c10d.Backend.UNDEFINED and not by_mpi:
             remedy = f'pass backend="pycoll" to init_process_group() to encrypt it, or "{plain[-1]}" to accept that'
-            _refuse(backends, "torch chooses that for this machine's accelerator", remedy)
+            _refuse_plaintext(backends, "torch chooses that for this machine's accelerator", remedy)
         if is_first:
             _print_once(f'the traffic of {backends} is not encrypted; that of the backend "pycoll" would be')
     elif "gloo" in names:
@@ -172,10 +183,10 @@ def _obstacle_to_loading(load_backend: Callable[[], object]) -> _Obstacle | None
     except Exception as error:  # A torch that is too old, or has changed, may raise anything.
         reason = f"pycoll's backend does not load with torch {torch.__version__} ({error})"
         return _Obstacle(reason, "run `pycoll doctor`", is_chosen=False)
-    return None if is_supported() else _unknown_torch()
+    return None if is_supported() else _unsupported_torch_obstacle()
 
 
-def _unknown_torch() -> _Obstacle:
+def _unsupported_torch_obstacle() -> _Obstacle:
     reason = f"torch {torch.__version__} creates it in a way that pycoll does not support"
     return _Obstacle(reason, 'pass backend="pycoll"', is_chosen=False)
 
@@ -189,23 +200,24 @@ def _patch_constructor(gloo: Any) -> None:
         module = sys._getframe(1).f_globals.get("__name__")
         direct = _Obstacle(f"{module} constructs a ProcessGroupGloo itself", "use init_process_group() or new_group()")
         rank = given[1] if len(given) > 1 else named.get("rank")
-        _check_gloo_fallback(_unknown_torch() if module == c10d.__name__ else direct, is_first=rank == 0)
+        _check_gloo_fallback(_unsupported_torch_obstacle() if module == c10d.__name__ else direct, is_first=rank == 0)
         return construct(self, *given, **named)
 
     gloo.__init__ = construct_if_allowed
 
 
 def _check_gloo_fallback(obstacle: _Obstacle, *, is_first: bool) -> None:
-    """Checks that a process group may stay on Gloo, and tells the user why it does if that is unexpected.
+    """Checks that a process group may stay on Gloo, and prints the reason if the user would not expect it to stay.
 
-    Raises InvalidArgument in a secure job, and in a job that wants encryption unless `obstacle.is_chosen`.
+    Raises InvalidArgument in a secure job (PYCOLL_SECURE or PYCOLL_IDENTITY). It also raises in any other job that
+    wants encryption, unless the obstacle is the user's own choice.
     """
     if secured_by():
-        _refuse("Gloo", obstacle.reason, obstacle.remedy)
+        _refuse_plaintext("Gloo", obstacle.reason, obstacle.remedy)
     if wants_encryption() and not obstacle.is_chosen:
-        _refuse("Gloo", obstacle.reason, f"{obstacle.remedy}, or accept that with {_VARIABLE}=0")
+        _refuse_plaintext("Gloo", obstacle.reason, f"{obstacle.remedy}, or accept that with {_VARIABLE}=0")
     is_plaintext = wants_encryption() and not _gloo_has_tls()
-    if is_first and (_is_variable_set() or is_plaintext or not obstacle.is_chosen):
+    if is_first and (_is_replace_gloo_set() or is_plaintext or not obstacle.is_chosen):
         suffix = " without encryption" * is_plaintext
         _print_once(f"a process group stays on Gloo{suffix}, since {obstacle.reason}; {obstacle.remedy}")
 
@@ -214,14 +226,14 @@ def _gloo_has_tls() -> bool:
     return os.environ.get("GLOO_DEVICE_TRANSPORT", "").strip().upper() == "TCP_TLS"
 
 
-def _refuse(backend: str, reason: str, remedy: str) -> NoReturn:
+def _refuse_plaintext(backend: str, reason: str, remedy: str) -> NoReturn:
     from pycoll.errors import InvalidArgument
 
     job = "secure job" if secured_by() else "job"
     raise InvalidArgument(f"{backend} would carry a process group of this {job} in plaintext, since {reason}; {remedy}")
 
 
-def _is_variable_set() -> bool:
+def _is_replace_gloo_set() -> bool:
     return bool(os.environ.get(_VARIABLE, "").strip())
 
 

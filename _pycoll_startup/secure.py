@@ -1,8 +1,7 @@
-"""An import hook that replaces Gloo in a secure job even if torch loads no entry points.
+"""An import hook that replaces Gloo with pycoll in a secure job, even if torch does not load pycoll's entry point.
 
-torch loads none before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0.
-
-With PYCOLL_SECURE or PYCOLL_IDENTITY, pycoll_secure.pth calls watch() when Python starts.
+torch loads no entry points before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0. If PYCOLL_SECURE or PYCOLL_IDENTITY is
+set, pycoll_secure.pth calls watch() when Python starts.
 """
 
 import sys

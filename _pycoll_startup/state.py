@@ -16,23 +16,26 @@ started: dict[str, Any] = {}
 at_exit: list[Any] = []
 #: What gloo_replaced_by() returns in a rank of that command, and in the rank's child processes.
 LAUNCHER = "pycoll run"
-_OFF = ("0", "false", "off", "no")
+_OFF_VALUES = ("0", "false", "off", "no")
 
 
 def gloo_replaced_by() -> str:
-    """Returns the variable or command that replaces Gloo in this process, or "" if Gloo stays."""
+    """Returns what makes pycoll replace Gloo in this process: an environment variable's name, or "pycoll run".
+
+    Returns "" if Gloo is not replaced.
+    """
     if variable := secured_by():
         return variable
     if _normalized_value("PYCOLL_REPLACE_GLOO"):
         return "" if keeps_gloo() else "PYCOLL_REPLACE_GLOO"
     if "PYCOLL_RUN_RANK" in os.environ:
         return LAUNCHER
-    return "" if _normalized_value("PYCOLL_CODEC") in ("", "none", *_OFF) else "PYCOLL_CODEC"
+    return "" if _normalized_value("PYCOLL_CODEC") in ("", "none", *_OFF_VALUES) else "PYCOLL_CODEC"
 
 
 def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:
     """Returns whether the user has asked to keep Gloo."""
-    return _normalized_value("PYCOLL_REPLACE_GLOO", env) in _OFF
+    return _normalized_value("PYCOLL_REPLACE_GLOO", env) in _OFF_VALUES
 
 
 def secured_by(env: Mapping[str, str] = os.environ) -> str:
@@ -42,19 +45,19 @@ def secured_by(env: Mapping[str, str] = os.environ) -> str:
     """
     if _normalized_value("PYCOLL_IDENTITY", env):
         return "PYCOLL_IDENTITY"
-    return "" if _normalized_value("PYCOLL_SECURE", env) in ("", *_OFF) else "PYCOLL_SECURE"
+    return "" if _normalized_value("PYCOLL_SECURE", env) in ("", *_OFF_VALUES) else "PYCOLL_SECURE"
 
 
 def allows_plaintext(env: Mapping[str, str] = os.environ) -> bool:
     """Returns whether the user has opted out of encryption between machines."""
-    return _normalized_value("PYCOLL_SECURE", env) in _OFF
+    return _normalized_value("PYCOLL_SECURE", env) in _OFF_VALUES
 
 
 def wants_encryption() -> bool:
     """Returns whether traffic should be encrypted.
 
-    It should in a secure job, and in a job that spans hosts according to the launcher's variables, unless the user has
-    opted out.
+    True if PYCOLL_SECURE or PYCOLL_IDENTITY asks for a secure job. Also true if the launcher's variables show that the
+    job spans hosts, unless the user has turned PYCOLL_SECURE off.
     """
     env = os.environ
     size = env.get("WORLD_SIZE", "1")

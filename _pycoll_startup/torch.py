@@ -1,4 +1,4 @@
-"""torch's entry point, which registers pycoll's backend at `import torch`, and imports pycoll when it is used.
+"""The entry point that `import torch` loads. It registers pycoll's backend, but imports pycoll only on first use.
 
 It lies outside pycoll, so that `import torch` is neither slower nor more fragile where pycoll is installed.
 """
@@ -28,7 +28,8 @@ def _lazy_imports() -> Iterator[None]:
 class _Plugins(dict[str, Any]):
     """A replacement for torch's table of third-party backends, whose keys() hides pycoll's entry.
 
-    torch gives a "cpu:gloo" group its default backend only while keys() is empty.
+    torch sets the default backend of a "cpu:gloo" group only if keys() is empty, and installing pycoll must not change
+    that.
     """
 
     def keys(self) -> Any:
@@ -36,8 +37,10 @@ class _Plugins(dict[str, Any]):
 
 
 def register() -> None:
-    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed, replaces Gloo if the job
-    does that, and applies PYCOLL_CODEC. Idempotent."""
+    """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed. Idempotent.
+
+    It also replaces Gloo if the environment asks for that, and applies PYCOLL_CODEC.
+    """
     import torch.distributed as dist
 
     if not dist.is_available():
@@ -50,7 +53,7 @@ def register() -> None:
     if gloo_replaced_by():
         replace_gloo()
     if _is_encrypted:
-        _report_gloo()
+        _warn_of_plaintext_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
         _apply_codec_variable()
     if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
@@ -69,7 +72,10 @@ def replace_gloo() -> None:
 
 
 def secure_gloo() -> None:
-    """Replaces Gloo in a job that has become secure since `import torch`. Raises InvalidArgument if it is too late."""
+    """Replaces Gloo with pycoll in a job whose secure mode was turned on only after `import torch`.
+
+    Raises InvalidArgument if a Gloo process group exists already.
+    """
     dist = sys.modules.get("torch.distributed")
     if dist and dist.is_available() and not replace_gloo.cache_info().currsize:
         from .replace_gloo import refuse_earlier_groups
@@ -79,15 +85,18 @@ def secure_gloo() -> None:
 
 
 def note_encryption() -> None:
-    """Notes that pycoll encrypts its traffic, so that Gloo's groups get a warning unless the user chose Gloo."""
+    """Records that pycoll's traffic is encrypted, so that Gloo's groups warn that theirs is not.
+
+    There is no warning if Gloo is replaced, or if the user has asked to keep it.
+    """
     global _is_encrypted
     _is_encrypted = not (gloo_replaced_by() or keeps_gloo())
     if _is_encrypted and (dist := sys.modules.get("torch.distributed")) and dist.is_available():
-        _report_gloo()
+        _warn_of_plaintext_gloo()
 
 
 @functools.cache
-def _report_gloo() -> None:
+def _warn_of_plaintext_gloo() -> None:
     from .replace_gloo import report_groups
 
     report_groups()

@@ -1,4 +1,4 @@
-"""Checks of arguments. Each returns what it was given, or raises InvalidArgument with one sentence."""
+"""Argument checks. Each returns the checked value, or raises InvalidArgument with a one-sentence message."""
 
 from collections.abc import Iterable
 from numbers import Integral, Real
@@ -12,7 +12,7 @@ _LONGEST_WAIT = 2e6  # seconds, 23 days: poll(2) takes its milliseconds as a 32-
 def check_whole(
     operation: str, what: str, got: Any, least: int, most: int | None = None, *, rank: int | None = None
 ) -> int:
-    """Checks for a whole number from `least` to `most`, both included, and returns it as an int."""
+    """Checks that `got` is an integer from `least` to `most`, both included, and returns it as an int."""
     if isinstance(got, Integral) and not isinstance(got, bool):
         number = int(got)
         if least <= number and (most is None or number <= most):
@@ -32,9 +32,9 @@ def check_number(
     below: float | None = None,
     rank: int | None = None,
 ) -> float:
-    """Checks for a number within the given limits: `least` and `most` are inclusive, `above` and `below` are not.
+    """Checks that `got` is a number within the given limits, and returns it as a float. NaN is always rejected.
 
-    NaN is never within them.
+    `least` and `most` are inclusive limits; `above` and `below` are exclusive.
     """
     inside = isinstance(got, Real) and not isinstance(got, bool) and got == got
     inside = inside and (least is None or got >= least) and (above is None or got > above)
@@ -64,7 +64,7 @@ def check_flag(operation: str, what: str, got: Any, *, rank: int | None = None) 
 def wait_limit(seconds: float | None) -> float | None:
     """Converts seconds to a timeout for sockets, locks, queues and futures.
 
-    Returns None, which means no timeout, for infinity and other values that are too large for these.
+    Returns None (no timeout) for more than about 23 days, including infinity, since poll(2) cannot wait much longer.
     """
     return None if seconds is None or seconds > _LONGEST_WAIT else seconds
 

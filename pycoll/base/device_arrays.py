@@ -12,7 +12,7 @@ BUILD_KERNELS = "PYCOLL_CUDA=pypi pip install ."  # It needs no CUDA toolkit.
 
 
 def is_on_device(x: Any) -> bool:
-    """True of a torch CUDA tensor, a CuPy array, or anything else with a __cuda_array_interface__."""
+    """Whether x is a torch CUDA tensor, a CuPy array, or anything else with a __cuda_array_interface__."""
     torch = torch_of(x)  # A tensor's __cuda_array_interface__ raises if it requires grad.
     return bool(x.is_cuda) if torch else hasattr(x, "__cuda_array_interface__")
 
@@ -48,7 +48,9 @@ def versioned(x: Any, memory: Any = None) -> Iterator[None]:
     """Increments x's version counter if x is a parameter or requires grad, and the `with` block changes its values.
 
     Autograd then refuses a graph that saved the old values. Other tensors keep their version, because scripts send
-    running statistics between the forward and the backward pass. memory: the tensor to watch for changes, by default x.
+    running statistics between the forward and the backward pass.
+
+    memory: the tensor to watch for changes, by default x.
     """
     torch, data = torch_of(x), x if memory is None else memory
     is_watched = torch and (x.requires_grad or isinstance(x, torch.nn.Parameter)) and not lacks_storage(data)
@@ -104,7 +106,7 @@ def check_storage(operation: str, x: Any) -> None:
 
 
 def record_stream(storages: list[Any]) -> bool:
-    """Tells torch's allocator that the current stream uses these storages. False if it refuses."""
+    """Tells torch's CUDA allocator that the current stream uses these storages. Returns False if that fails."""
     torch = sys.modules["torch"]
     try:
         for storage in storages:
@@ -121,7 +123,10 @@ def cupy_of(x: Any) -> Any:
 
 
 def new_like(operation: str, name: str, like: Any, count: int, dtype: str) -> Any:
-    """Allocates a flat array with the device and the library of `like`."""
+    """Allocates a flat torch or CuPy array of `count` elements, with the same library and device as `like`.
+
+    For any other library it raises InvalidArgument, which asks the user to pass the array as the argument `name`.
+    """
     if torch := torch_of(like):
         return torch.empty(count, dtype=getattr(torch, dtype), device=like.device)
     if cupy := cupy_of(like):

@@ -25,7 +25,7 @@ MOST_DEPTH = 200  # of JSON's arrays and objects; Python's parser overflows its 
 MOST_EXPANSION = 200  # of gzip beyond MOST_BYTES; timelines expand 10 to 40 times, and deflate can reach 1032
 HEAD = 4096  # bytes that tell what a file is
 
-_BLOCK = 1 << 20
+_BLOCK_BYTES = 1 << 20
 _LOCK_SECONDS = 10.0
 _SIGNATURES = {
     rb".{257}ustar(\x0000|  \0)": "a tar archive",
@@ -47,7 +47,7 @@ _SIGNATURES = {
     rb"\x89PNG\r\n|\xff\xd8\xff[\xdb\xe0-\xef]": "an image",
     rb"\x80[\x04\x05]\x95|\x80[\x02\x03][c\]}(]": "a pickle",
 }
-_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{}'))
+_NON_STRUCTURAL_BYTES = bytes(set(range(256)) - set(b'"[]{}'))
 _DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\1\1\xff\xff")
 
 
@@ -81,8 +81,8 @@ def binary_format(head: bytes) -> str | None:
 def read_text(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> str:
     """Returns the text of a file or pipe of at most `limit` bytes, with no byte order mark and "\\n" as line end.
 
-    It may be UTF-8, UTF-16, UTF-32 or else Windows-1252, and may be compressed with gzip. Raises InvalidArgument,
-    whose `__cause__` is the OSError if the file cannot be read.
+    The file may be UTF-8, UTF-16, UTF-32 or else Windows-1252, and may be compressed with gzip. Raises InvalidArgument
+    if it is too large, damaged, not text, or unreadable; in the last case, `__cause__` is the OSError.
     """
     try:
         return _load_text(path, limit).replace("\r\n", "\n").replace("\r", "\n")
@@ -91,14 +91,15 @@ def read_text(operation: str, path: str | os.PathLike[str], *, limit: int = MOST
 
 
 def read_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES, rank: int | None = None) -> Any:
-    """Returns the value in a JSON file that `read_text` can read and that nests at most MOST_DEPTH deep."""
+    """Reads a file as read_text() does, and returns it parsed as JSON. It may nest at most MOST_DEPTH levels deep."""
     return _load_json(operation, path, limit, rank)[1]
 
 
 def read_checked_json(operation: str, path: str | os.PathLike[str], *, limit: int = MOST_BYTES) -> tuple[Any, bool]:
-    """Returns a JSON file's value without its checksum, and False if it has a checksum that does not match.
+    """Returns a JSON file's value without the checksum entry, and whether the checksum is correct or absent.
 
-    The caller refuses a mismatch after its own checks, which can name a later version or the entry that is wrong.
+    A mismatch does not raise here, so that the caller can first run its own checks. Their errors are more specific:
+    they can name a newer format version or the entry that is wrong.
     """
     text, value = _load_json(operation, path, limit, None)
     return value, take_checksum(text.replace("\r\n", "\n"), value)
@@ -116,7 +117,10 @@ def _load_json(operation: str, path: str | os.PathLike[str], limit: int, rank: i
 
 @contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Yields a temporary path, which replaces `path` at the block's end. Raises OSError, also for a device or pipe."""
+    """Yields a temporary path to write to. If the block succeeds, that file atomically replaces `path`.
+
+    Raises OSError if the file system fails, or if `path` is not a regular file, such as a device or a pipe.
+    """
     path = path.resolve()
     if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "Not a regular file", str(path))
@@ -148,7 +152,10 @@ def folder_lock(folder: Path) -> Iterator[None]:
 
 
 def sync(path: Path) -> None:
-    """Flushes a file or a folder. A power failure can undo a rename until its folder is flushed. Raises OSError."""
+    """Calls fsync on a file or a folder. Raises OSError if that fails.
+
+    A power failure can undo a rename until the file's folder has been synced.
+    """
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -179,7 +186,7 @@ def parse_json(text: str, depth: int = MOST_DEPTH) -> Any:
 def _too_deep(text: str, depth: int) -> bool:
     plain = text.encode("ascii", "ignore").replace(b"\\\\", b"").replace(b'\\"', b"")
     # Dropping two quotes in a row keeps every bracket on its side of the strings, and leaves little to split.
-    marks = plain.translate(_DEPTH_CHANGES, _NOT_STRUCTURE).replace(b'""', b"")
+    marks = plain.translate(_DEPTH_CHANGES, _NON_STRUCTURAL_BYTES).replace(b'""', b"")
     steps = memoryview(b"".join(marks.split(b'"')[::2])).cast("b")
     return depth + 1 in itertools.accumulate(steps)
 
@@ -196,7 +203,7 @@ def _read_error(operation: str, path: str | os.PathLike[str], error: Exception, 
 
 
 def _load_text(path: str | os.PathLike[str], limit: int) -> str:
-    blocks = _blocks(path, limit)
+    blocks = _read_blocks(path, limit)
     data = bytearray(next(blocks, b""))
     head = bytes(data[:HEAD])
     if kind := binary_format(head):
@@ -208,7 +215,7 @@ def _load_text(path: str | os.PathLike[str], limit: int) -> str:
     return decode(data)
 
 
-def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
+def _read_blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
     """Yields the content of a file in blocks, unpacked if it is compressed with gzip."""
     with Path(path).open("rb") as file:
         stored = os.fstat(file.fileno()).st_size  # 0 for a pipe
@@ -216,7 +223,7 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
         stream = gzip.GzipFile(fileobj=file) if packed else file
         size = 0
         try:
-            while block := stream.read(_BLOCK):
+            while block := stream.read(_BLOCK_BYTES):
                 size += len(block)
                 if max(size, stored) > limit:
                     raise ValueError(f"{'expands to' if packed else 'has'} more than the limit of {limit:,} bytes")
@@ -230,8 +237,8 @@ def _blocks(path: str | os.PathLike[str], limit: int) -> Iterator[bytes]:
 
 
 def trimmed(secret: str) -> str:
-    """Strips white space and a byte order mark from a secret, as a file may add them.
+    """Strips white space and a byte order mark from a secret, since one that was read from a file may have them.
 
-    A blank secret is returned unchanged, so that the job still has a key.
+    A secret that consists only of such characters is returned unchanged, so that the job still has a key.
     """
     return secret.strip(string.whitespace + "\ufeff\xa0") or secret

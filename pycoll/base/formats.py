@@ -10,9 +10,9 @@ _VERSION_KEY = "__version__"
 
 
 def check_version(operation: str, source: object, got: Any, newest: int, *, rank: int | None = None) -> int:
-    """Returns the format version `got` after checking that it is a whole number from 1 to `newest`.
+    """Returns the format version `got`, or raises InvalidArgument unless it is an integer from 1 to `newest`.
 
-    Raises InvalidArgument otherwise. source: names the data in the message, such as a file or "the state dict".
+    source: names the data in the error message, such as a file or "the state dict".
     """
     if isinstance(got, bool) or not isinstance(got, int) or got < 1:
         raise damaged(operation, source, f"its version is {got!r}, wanted a whole number up to {newest}", rank=rank)
@@ -28,9 +28,10 @@ def damaged(operation: str, source: object, cause: str, *, rank: int | None = No
 
 
 class Versioned:
-    """Base of the frozen dataclasses that users keep in pickles: the pickle has a version, and is checked when loaded.
+    """Base class of frozen dataclasses that users pickle. It adds a format version, and checks the fields on loading.
 
-    A pickle names no function but the class, so `torch.serialization.add_safe_globals([the class])` is enough for it.
+    The pickle refers to no callable except the class, so `torch.serialization.add_safe_globals([the class])` is enough
+    for torch.load to accept it.
     """
 
     def __getstate__(self) -> dict[str, Any]:

@@ -1,9 +1,10 @@
 """Lazy imports, which are used when torch, and not the program, imports pycoll.
 
-A program's own `import pycoll` loads the whole communicator, so that nothing is left to fail when it has forked or run
-out of descriptors. torch imports pycoll within init_process_group(), which should be fast, and needs only a small part
-of pycoll. Even then, all that a collective of torch's, a failure, the monitor or the exit needs is loaded before the
-first group exists: only a call of pycoll's own API may import more. tests/base/test_lazy_imports.py checks that.
+A program's own `import pycoll` loads all of the communicator's modules, so that no import can fail later, after a fork
+or when file descriptors have run out. torch imports pycoll within init_process_group(), which should be fast, and needs
+only a small part of pycoll. Even then, the modules for torch's collectives, failure handling, the monitor and process
+exit are loaded before the first group exists: only a call of pycoll's own API may import more.
+tests/base/test_lazy_imports.py checks that.
 """
 
 import gc
@@ -44,9 +45,9 @@ def attributes(package: str, exports: Mapping[str, tuple[str, ...]]) -> Callable
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """Pauses the garbage collector during imports.
+    """Pauses the garbage collector during a block of imports.
 
-    They make many objects and little garbage, and a full collection would visit all of torch's objects.
+    Imports create many objects and little garbage, and a full collection would visit all of torch's objects.
     """
     was_enabled = gc.isenabled()
     gc.disable()

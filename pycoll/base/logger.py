@@ -1,8 +1,8 @@
 """The logger "pycoll", whose level PYCOLL_LOG sets.
 
 By default a record is one line on stderr, as text or JSON (PYCOLL_LOG_FORMAT), that starts with the rank and the
-generation. If the program has configured logging itself, its handlers get the records instead, and their formats may
-use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
+generation (the number of membership changes so far). If the program has configured logging itself, its handlers get the
+records instead, and their formats may use ``%(rank)s``, ``%(generation)s`` and ``%(host)s``.
 """
 
 import json
@@ -23,7 +23,7 @@ _generation = 0
 
 
 def set_rank(rank: int) -> None:
-    """Sets the rank that log lines show. Until then, they show the launcher's."""
+    """Sets the rank that log lines show. Before the first call, they show the rank from the launcher's variables."""
     global _rank
     _rank = rank
 
@@ -35,7 +35,7 @@ def set_generation(generation: int) -> None:
 
 def set_format(name: str) -> None:
     """Sets the format of log lines to one of FORMATS."""
-    _handler.setFormatter(_Json() if name == "json" else _TEXT)
+    _handler.setFormatter(_JsonFormatter() if name == "json" else _TEXT_FORMATTER)
 
 
 def named_ranks(ranks: Iterable[int]) -> str:
@@ -68,7 +68,7 @@ def _add_origin(record: logging.LogRecord) -> bool:
     return True
 
 
-class _Json(logging.Formatter):
+class _JsonFormatter(logging.Formatter):
     """Formats a record as a line of JSON, with any further entries given as extra={"fields": ...}."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -90,8 +90,8 @@ class _Handler(logging.Handler):
             self.handleError(record)
 
 
-_TEXT = logging.Formatter("pycoll %(origin)s on %(host)s %(asctime)s %(levelname)s: %(message)s")
+_TEXT_FORMATTER = logging.Formatter("pycoll %(origin)s on %(host)s %(asctime)s %(levelname)s: %(message)s")
 _handler = _Handler()
-_handler.setFormatter(_TEXT)
+_handler.setFormatter(_TEXT_FORMATTER)
 log.addFilter(_add_origin)
 log.addHandler(_handler)

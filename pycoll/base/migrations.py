@@ -17,8 +17,8 @@ from typing import Any
 State = Mapping[str, Any]
 
 
-def _is_before(state: Any, version: int, key: str = "version") -> bool:
-    """Returns whether `state` is a dict of a version before `version`. The first versions have no number."""
+def _is_before_version(state: Any, version: int, key: str = "version") -> bool:
+    """Returns whether `state` is a dict whose format version is below `version`. A missing version counts as 1."""
     return isinstance(state, Mapping) and type(got := state.get(key, 1)) is int and 1 <= got < version
 
 
@@ -32,11 +32,11 @@ def _without(state: State, *keys: str) -> dict[str, Any]:
 def lift_feedback(state: Any) -> Any:
     """Upgrades a rank's saved error-feedback state, so that its entry "feedback" has version 3.
 
-    Releases up to 0.4.0 have no such entry. Versions 1 and 2 store the share of the residual that the Elias codec feeds
-    back, and version 2 also the low-rank codec's feedback rule. Both are dropped, since residuals and factors keep
-    their meaning under the current rules.
+    Releases up to 0.4.0 have no such entry. Versions 1 and 2 store "feed", the share of the residual that the Elias
+    codec feeds back. Version 2 also stores "low_rank", the low-rank codec's feedback settings. Both keys are dropped,
+    since the saved residuals and low-rank factors remain valid with the current settings.
     """
-    if not isinstance(state, Mapping) or not _is_before(entry := state.get("feedback", {}), 3):
+    if not isinstance(state, Mapping) or not _is_before_version(entry := state.get("feedback", {}), 3):
         return state
     return {**state, "feedback": {**_without(entry, "feed", "low_rank"), "version": 3}}
 
@@ -49,17 +49,19 @@ def lift_hook(state: State) -> dict[str, Any]:
 def lift_fsdp(state: State) -> dict[str, Any]:
     """Upgrades a rank's saved compress_fsdp state.
 
-    Replicas have no residuals in version 3, or in a state that was saved after resuming from version 3.
+    Before version 4, there are no residuals for HSDP's all-reduce between replicas, so empty ones are added. The
+    obsolete entry "dense_replicas" is dropped.
     """
-    empty: State = {"shards": {}, "shard_scales": {}, "shard_residuals": {}} if _is_before(state, 4) else {}
+    empty: State = {"shards": {}, "shard_scales": {}, "shard_residuals": {}} if _is_before_version(state, 4) else {}
     return {**empty, **_without(state, "dense_replicas")}
 
 
 def lift_workers(states: Sequence[State], present: Collection[int], *, are_all: bool, averages: bool) -> list[State]:
     """Upgrades the saved states of a parameter server's workers. Versions 1 and 2 lack "workers" and "averages".
 
-    present, averages: the workers and the mode of the run that loads the states. are_all: `states` includes every
-    worker's state; if not, the ranks in `present` are counted as workers too.
+    present: the worker ranks of the run that loads the states.
+    are_all: whether `states` has every saved worker's state. If not, the ranks in `present` count as saved workers too.
+    averages: whether the loading run's mode averages the workers' updates; the default for the entry "averages".
     """
     workers = sorted({state["rank"] for state in states}.union(() if are_all else present))
     return [{"workers": workers, "averages": averages, **state} for state in states]
@@ -69,10 +71,13 @@ def lift_workers(states: Sequence[State], present: Collection[int], *, are_all: 
 
 
 def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> State:
-    """Upgrades the state dict entry "pycoll" of LocalSGD, DiLoCo or SparseLoCo to version 4 and update rule 3.
+    """Upgrades the state dict entry "pycoll" of LocalSGD, DiLoCo or SparseLoCo to version 4.
 
-    ranks: the number of ranks in the loading optimizer's update rule. watches: the state of the EditWatch of each of
-    that optimizer's fragments.
+    The "update_rule" entry of each model fragment is upgraded to its version 3.
+
+    ranks: the number of ranks in the loading optimizer's update rule.
+    watches: for each of the loading optimizer's fragments, the state dict of its EditWatch, which detects the script's
+        changes to the weights.
     """
     saved: Any = state.get("fragments")
     fits = isinstance(saved, (list, tuple)) and len(saved) == len(watches)
@@ -80,12 +85,12 @@ def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> Stat
         return state
     fragments = []
     for fragment, watch in zip(map(dict, saved), watches, strict=True):
-        if _is_before(state, 4):
+        if _is_before_version(state, 4):
             if "outer" in fragment:  # Version 1 has this name.
                 fragment["outer_optimizer"] = fragment.pop("outer")
             fragment = {"resets": _no_resets(watch), "update_rule": {"rule": 1, "ranks": ranks}, **fragment}
         # A mean in flight is stored before the rule scales it, so any rule can go on from it.
-        if _is_before(rule := fragment.get("update_rule", {}), 3, "rule") and "rule" in rule:
+        if _is_before_version(rule := fragment.get("update_rule", {}), 3, "rule") and "rule" in rule:
             fragment["update_rule"] = {**rule, "rule": 3}
         if fragment.get("mean") is not None:  # Up to 0.3.0, no parameter counts as masked.
             fragment.setdefault("unmasked", {"version": 1, "parameters": list(range(len(watch["freezes"])))})
@@ -94,7 +99,12 @@ def lift_local_steps(state: State, ranks: int, watches: Sequence[State]) -> Stat
 
 
 def _no_resets(watch: State) -> State:
-    """Returns a default for a fragment's entry "resets": no parameter is replaced or frozen, and any model fits."""
+    """Returns the entry "resets" for a model fragment that was saved without one.
+
+    It marks no parameter as replaced or frozen, and makes no loaded weights look as if the script had edited them.
+
+    watch: the state dict of the fragment's EditWatch in the loading optimizer.
+    """
     norms = watch["norms"].clone()
     norms[1] = math.inf  # The last step went so far that no difference from the sample is an edit.
     sets: State = {key: [] for key in ("replaced", "changed", "deferred", "frozen", "pinned", "stale")}
@@ -106,7 +116,7 @@ def lift_gossip_optimizer(state: dict[str, Any], parameters: int) -> dict[str, A
 
     parameters: the number of the optimizer's parameters.
     """
-    if not _is_before(own := state.get("pycoll", ()), 4) or "gossip" not in own:
+    if not _is_before_version(own := state.get("pycoll", ()), 4) or "gossip" not in own:
         return state
     resets = {"frozen": list(range(parameters)), "replaced": [], "watch": None}  # As right after an exchange.
     return {**state, "pycoll": {"resets": resets, **own}}
@@ -117,12 +127,12 @@ def lift_gossip_optimizer(state: dict[str, Any], parameters: int) -> dict[str, A
 
 def lift_trainer(state: Any) -> Any:
     """Upgrades a rank's part of a Trainer checkpoint. Version 3 does not record the last evaluation."""
-    return {"evaluation": [], **state} if _is_before(state, 4) else state
+    return {"evaluation": [], **state} if _is_before_version(state, 4) else state
 
 
 def lift_batches(state: Any) -> Any:
     """Upgrades the saved state of a Batches object. Before version 3 it does not list the samples of lost ranks."""
-    return {"again": [], **state} if _is_before(state, 3) else state
+    return {"again": [], **state} if _is_before_version(state, 3) else state
 
 
 # ---- Pickles
@@ -162,7 +172,7 @@ def lift_fields(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 def lift_added_fields(fields: dict[str, Any], blank: object) -> dict[str, Any]:
-    """Returns the fields of a pickled Method or Report, with the values of `blank` for those that it lacks."""
+    """Returns the fields of a pickled federated Method or Report, with missing ones taken from the instance `blank`."""
     return vars(blank) | fields
 
 
@@ -173,16 +183,16 @@ def lift_federation(state: State) -> dict[str, Any]:
     """Upgrades the saved state of a federation, a deployed server or a party. Damaged entries are not repaired."""
     lifted = {"host": [], "wide": False, **state}
     for key in ("model", "of"):  # In version 1, all tensors of the arrays have travelled.
-        if _is_before(state.get(key), 2):
+        if _is_before_version(state.get(key), 2):
             lifted[key] = {**state[key], "version": 2, "constant": [], "averaged": False}
     if isinstance(server := state.get("server"), Mapping):
         lifted["server"] = {"training": {"version": 1, "metrics": {}}, "stops": {"version": 1, "runs": []}, **server}
-    if _is_before(state.get("party"), 2) and "version" in state["party"]:
+    if _is_before_version(state.get("party"), 2) and "version" in state["party"]:
         # Version 1 was written only for a codec, which excludes privacy. Its residuals are by round.
         rounds = {"run": "assumed", "kind": "none", "noise": 0.0, "rate": 1.0, "clients": [], "updates": []}
         ledger = {"version": 1, "entries": [rounds | {"rounds": 1 + max([0, *state["residuals"]])}]}
         lifted["party"] = {**state["party"], "version": 2, "ledger": ledger}
-    if _is_before(lifted.get("party"), 3) and "version" in lifted["party"]:
+    if _is_before_version(lifted.get("party"), 3) and "version" in lifted["party"]:
         lifted["party"] = {**lifted["party"], "version": 3, "last_round": None}
     return lifted
 
@@ -190,9 +200,11 @@ def lift_federation(state: State) -> dict[str, Any]:
 def lift_keras_federation(state: dict[str, Any], model: Any, weights: list[Any], parameters: Any) -> dict[str, Any]:
     """Upgrades a Keras federation's saved state by adding the weights that earlier releases did not store.
 
-    Releases up to 0.7.0 omitted all weights that `buffers=` names, and 0.6.0 also the statistics of layers with the
-    same name as a frozen layer. weights: the model's variables that are exchanged. parameters: their current values as
-    a flat array, from which the missing values are copied.
+    Releases up to 0.7.0 omitted all weights that `buffers=` names. 0.6.0 also omitted the moving statistics of layers
+    with the same name as a frozen layer.
+
+    weights: the model's variables that the federation exchanges.
+    parameters: the current values of `weights` as a flat array, from which the missing values are copied.
     """
     import numpy as np
 

@@ -19,8 +19,8 @@ THREAD_LIMITS = "wanted a higher `ulimit -u`, pids.max of the cgroup, or `ulimit
 def start_thread(caller: str, work: Callable[[], object]) -> threading.Thread:
     """Starts a thread named `caller` that runs `work`. It is a daemon, so a failing program does not wait for it.
 
-    The thread inherits the calling thread's current CUDA device in torch, so that it creates no context on device 0,
-    which may be another rank's. Raises TransportError if the thread cannot be started.
+    The thread inherits the calling thread's current CUDA device in torch, so that it creates no CUDA context on device
+    0, which may be another rank's GPU. Raises TransportError if the thread cannot be started.
     """
     cuda: Any = sys.modules.get("torch.cuda")
     device = cuda.current_device() if getattr(cuda, "is_initialized", bool)() else 0
@@ -57,7 +57,7 @@ def once[**P](function: Callable[P, None]) -> Callable[P, None]:
 
 
 class PerProcess[T]:
-    """Holds a lazily created object, one per process, that owns threads or sockets.
+    """Holds a lazily created object that owns threads or sockets. Each process gets its own.
 
     A forked child has none of the object's threads, so it calls `abandon` on the inherited object and forgets it.
     """

@@ -2,14 +2,14 @@
 
 import sys
 
-_OUTERMOST = ("<module>", "_run_module_as_main")  # The code of a script, and of `python -m`.
-_reported: BaseException | None = None
+_OUTERMOST_FRAME_NAMES = ("<module>", "_run_module_as_main")  # The code of a script, and of `python -m`.
+_reported_error: BaseException | None = None
 
 
 def end_with(error: BaseException) -> None:
-    """Makes exit handlers treat an error as uncaught, although the program has reported it by itself."""
-    global _reported
-    _reported = error
+    """Makes uncaught_exception() return `error` to exit handlers, although the program has caught and reported it."""
+    global _reported_error
+    _reported_error = error
 
 
 def uncaught_exception() -> BaseException | None:
@@ -18,10 +18,14 @@ def uncaught_exception() -> BaseException | None:
     pytest, notebooks and interactive prompts set sys.last_value too, for exceptions that they have handled. Such a
     traceback begins at the frame that handled it, and not at the bottom of the stack.
     """
-    if _reported is not None:
-        return _reported
+    if _reported_error is not None:
+        return _reported_error
     traceback = getattr(sys, "last_traceback", None)
-    if traceback is None or traceback.tb_frame.f_back or traceback.tb_frame.f_code.co_name not in _OUTERMOST:
+    if (
+        traceback is None
+        or traceback.tb_frame.f_back
+        or traceback.tb_frame.f_code.co_name not in _OUTERMOST_FRAME_NAMES
+    ):
         return None
     was_typed = hasattr(sys, "ps1") and traceback.tb_frame.f_code.co_filename.startswith("<stdin")
     return None if was_typed or sys.flags.interactive else getattr(sys, "last_value", None)

@@ -1,8 +1,9 @@
 """Creates the communicators that XLA asks for.
 
-XLA names a group only by its first device and by the caller's position, and asks only for groups that a process does
-not have yet. So ranks could enter the same split() on behalf of different collectives. That cannot happen if every
-computation includes all processes, and all have made equally many calls; both are checked.
+XLA identifies a group only by its first device and by the caller's position in it, and asks only for groups that a
+process does not have yet. So ranks could enter the same split() on behalf of different collectives. That cannot happen
+if every computation includes all processes, and all processes have run equally many collectives. Both conditions are
+checked.
 """
 
 from collections import defaultdict
@@ -44,11 +45,11 @@ class Groups:
         return part
 
     def leave(self) -> None:
-        """Closes the communicators at exit.
+        """Finishes this process's pending JAX work and closes the communicators, just before JAX's exit handler.
 
-        JAX's exit handler waits for all processes, which may in turn be waiting for this one in a collective.
-
-        JAX dispatches asynchronously, so peers may need collectives that this process has yet to make.
+        JAX's handler waits for all processes, which may in turn be waiting for this one in a collective: JAX dispatches
+        asynchronously, so this process may not have run it yet. After an uncaught exception, the communicators are
+        aborted instead.
         """
         if (error := uncaught_exception()) is not None:
             return self._abort(error)
@@ -66,23 +67,25 @@ class Groups:
                 announce(comm, error)
 
     def _check_devices(self) -> None:
-        """Raises MismatchError if JAX's devices, or those of any sharded array, are not one on each rank."""
+        """Raises MismatchError unless JAX, and every sharded array, uses as many CPU devices as there are ranks."""
         counts = {jax.device_count("cpu")} | ({len(x.sharding.device_set) for x in jax.live_arrays("cpu")} - {1})
         if others := counts - {self.world.size}:
-            raise self._mismatch(f"uses a mesh of {min(others)} devices, wanted one device on each of its ranks")
+            raise self._mismatch_error(f"uses a mesh of {min(others)} devices, wanted one device on each of its ranks")
 
     def _check_requests(self, color: int, key: int, calls: int) -> None:
         try:
             requests = self.world.allgather(np.array([color, key, calls])).reshape(-1, 3).tolist()
         except Timeout:
-            raise self._mismatch(f"needs a new group, but not all ranks did within {self.world.timeout:g} s") from None
+            raise self._mismatch_error(
+                f"needs a new group, but not all ranks did within {self.world.timeout:g} s"
+            ) from None
         if any(request[2] != calls for request in requests):
-            raise self._mismatch("needs a new group in another collective than some ranks, wanted the same one")
+            raise self._mismatch_error("needs a new group in another collective than some ranks, wanted the same one")
         keys = defaultdict(list)
         for first, position, _ in requests:
             keys[first].append(position)
         if any(sorted(positions) != list(range(self.world.size // len(keys))) for positions in keys.values()):
-            raise self._mismatch("needs a new group, but the ranks' groups are not complete and of one size")
+            raise self._mismatch_error("needs a new group, but the ranks' groups are not complete and of one size")
 
-    def _mismatch(self, what: str) -> MismatchError:
+    def _mismatch_error(self, what: str) -> MismatchError:
         return MismatchError(f"JAX: rank {self.world.rank} of {self.world.size} {what}; {_REMEDY}")

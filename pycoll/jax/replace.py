@@ -15,7 +15,7 @@ from ..runtime.environment.launcher import mpi_size
 from ..runtime.environment.settings import replaces_jax
 from .groups import Groups
 
-_IMPLEMENTATION = "jax_cpu_collectives_implementation"
+_COLLECTIVES_OPTION = "jax_cpu_collectives_implementation"
 
 
 def replace_gloo() -> None:
@@ -40,7 +40,7 @@ def replace_gloo() -> None:
         groups = Groups(world.dup())
         importlib.import_module("pycoll._jax").attach(groups.world, groups.split)
         at_exit.append(groups.leave)
-        jax.config.update(_IMPLEMENTATION, "mpi")
+        jax.config.update(_COLLECTIVES_OPTION, "mpi")
     if world.rank == 0 and reasons:
         _warn_gloo_kept(reasons[0])
     elif world.rank == 0:
@@ -50,9 +50,9 @@ def replace_gloo() -> None:
 
 def _why_unsupported() -> str:
     """Returns why this rank cannot run JAX's collectives over pycoll, or ""."""
-    chosen = getattr(jax.config, _IMPLEMENTATION, None)
-    if chosen != "gloo" or _IMPLEMENTATION.upper() in os.environ:
-        return f"has set {_IMPLEMENTATION} to {chosen}"
+    chosen = getattr(jax.config, _COLLECTIVES_OPTION, None)
+    if chosen != "gloo" or _COLLECTIVES_OPTION.upper() in os.environ:
+        return f"has set {_COLLECTIVES_OPTION} to {chosen}"
     if (devices := _local_device_count()) > 1:
         return f"has {devices} CPU devices, wanted one"
     try:

@@ -28,14 +28,14 @@ from .members import MemberLists, session_of, store_of
 from .reconfigurable import ReconfigurableGroup
 from .reduce_op import NAMES
 
-_ALLREDUCE = ProcessGroup.allreduce
-_ROUTED = (*(name for form in FORMS for name in form.names), "_start_coalescing", "_end_coalescing")
-_MESSAGES = ("send", "recv")
+_ORIGINAL_ALLREDUCE = ProcessGroup.allreduce
+_ROUTED_METHODS = (*(name for form in FORMS for name in form.names), "_start_coalescing", "_end_coalescing")
+_P2P_METHODS = ("send", "recv")
 
 
 @once
 def _patch_torch() -> None:
-    add_fast_path(ProcessGroup, _ALLREDUCE, NAMES)
+    add_fast_path(ProcessGroup, _ORIGINAL_ALLREDUCE, NAMES)
     keep_work_of_join()
 
 
@@ -81,29 +81,30 @@ class RoutedGroup(ProcessGroup):
         super().__init__(store, group.session, group.communicator, group.getGroupName())
         self.others, self._backend_name = others, group._backend_name
         self._is_coalescing = False  # The caller has opened a batch itself.
-        self._unposted = 0  # So many messages of a batch_isend_irecv() are still to come.
+        self._messages_left_in_batch = 0  # So many messages of a batch_isend_irecv() are still to come.
 
     def _forward(self, other: Any, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Forwards a call to another backend's group.
+        """Calls the method `name` of `other`, another backend's group. It batches a batch_isend_irecv()'s messages.
 
-        Older torch batches messages only in its own class of groups, and NCCL's single ones would deadlock. So the
-        first message of a batch_isend_irecv() opens a batch, and the last one returns the Work of all.
+        Older torch releases batch sends and receives only in their own ProcessGroup class, and unbatched ones would
+        deadlock in NCCL. So the first message of a batch_isend_irecv() opens a batch, and the last one closes it and
+        returns the whole batch's Work. The earlier messages return None.
         """
         if name.endswith("_coalescing"):
             self._is_coalescing = name == "_start_coalescing"
-        if name not in _MESSAGES or self._is_coalescing or not (count := messages_in_batch()):
+        if name not in _P2P_METHODS or self._is_coalescing or not (count := messages_in_batch()):
             return getattr(other, name)(*args, **kwargs)
         device = args[0][0].device
         if not other._get_backend(device).supports_coalescing:
             return getattr(other, name)(*args, **kwargs)
-        if not self._unposted:
+        if not self._messages_left_in_batch:
             other._start_coalescing(device)
-        remaining, self._unposted = (self._unposted or count) - 1, 0
+        remaining, self._messages_left_in_batch = (self._messages_left_in_batch or count) - 1, 0
         try:
             getattr(other, name)(*args, **kwargs)
-            self._unposted = remaining
+            self._messages_left_in_batch = remaining
         finally:
-            work = None if self._unposted else other._end_coalescing(device)
+            work = None if self._messages_left_in_batch else other._end_coalescing(device)
         return work
 
     def _get_backend(self, device: Any) -> Any:
@@ -123,7 +124,7 @@ class RoutedGroup(ProcessGroup):
         super().shutdown()
 
 
-def _routed(name: str) -> Callable[..., Any]:
+def _make_routed_method(name: str) -> Callable[..., Any]:
     ours = getattr(ProcessGroup, name)
 
     @not_traced
@@ -135,8 +136,8 @@ def _routed(name: str) -> Callable[..., Any]:
     return call
 
 
-for _name in _ROUTED:
-    setattr(RoutedGroup, _name, _routed(_name))
+for _name in _ROUTED_METHODS:
+    setattr(RoutedGroup, _name, _make_routed_method(_name))
 
 
 def _device_type_of(value: Any) -> str:
@@ -149,7 +150,10 @@ def _device_type_of(value: Any) -> str:
 
 
 def _create_other_groups(options: Any) -> dict[str, dist.ProcessGroup]:
-    """Returns, by device type, groups of the same ranks over the backends that the user named beside pycoll."""
+    """Creates a group of the same ranks for each other backend that the user named, such as "cuda:nccl".
+
+    Returns the groups by device type.
+    """
     devices: dict[str, list[str]] = {}
     for device, name in named_backends().items():
         if name != "pycoll":

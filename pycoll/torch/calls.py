@@ -1,4 +1,4 @@
-"""Runs each of torch's operations as one call of the core, or sometimes several."""
+"""Runs a torch.distributed operation as one or more calls of pycoll's communicator, and wraps them in a Work."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -67,7 +67,10 @@ class Calls:
     def _calls_for_pairs(
         self, staging: Staging, prepare: Callable[[Any, Any], Call], outputs: Any, inputs: Any
     ) -> list[Call]:
-        """Returns one call for each pair of an output and an input."""
+        """Returns prepare(output, input), a communicator call, for each pair of an output and an input.
+
+        An invalid pair gets a call that raises InvalidArgument on all ranks instead.
+        """
         if not outputs and not inputs:
             return [partial(self._refuse, InvalidArgument(f"{staging.operation}: got no tensors, wanted at least one"))]
         calls: list[Call] = []
@@ -106,7 +109,10 @@ class Works(Work):
 
 
 def _make_calls(calls: Sequence[Call], **options: Any) -> list[Any]:
-    """Makes the calls, even after one has failed, since other ranks do. Raises the first error."""
+    """Runs all calls and returns their results, or raises the first error at the end.
+
+    It continues after a failure, since the other ranks make the remaining calls too.
+    """
     done, failed = [], None
     for call in calls:
         try:

@@ -15,7 +15,7 @@ from .work import Work
 
 
 class Collectives(Calls):
-    """A mixin with torch's collectives, each of which checks its tensors and prepares the calls of the core."""
+    """A mixin with torch's collectives, each of which checks its tensors and prepares the communicator's calls."""
 
     _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
 
@@ -80,12 +80,12 @@ class Collectives(Calls):
         return self._run("reduce_scatter", opts, [call], outputs, staging)
 
     def reduce_scatter_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
-        return self._reduce_scatters("_reduce_scatter_base", [output], [input], opts)
+        return self._run_reduce_scatters("_reduce_scatter_base", [output], [input], opts)
 
     def reduce_scatter_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
-        return self._reduce_scatters("reduce_scatter_tensor_coalesced", outputs, inputs, opts)
+        return self._run_reduce_scatters("reduce_scatter_tensor_coalesced", outputs, inputs, opts)
 
-    def _reduce_scatters(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
+    def _run_reduce_scatters(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
         staging = Staging("reduce_scatter_tensor", self._order)
 
         def prepare(out: torch.Tensor, x: torch.Tensor) -> Call:
@@ -143,14 +143,14 @@ class Collectives(Calls):
         if count > 1 and len(outputs) == count and all(len(places) == count * self._comm.size for places in outputs):
             # As in Gloo, every list gets all inputs of all ranks.
             outputs, inputs = [places[i::count] for places in outputs for i in range(count)], inputs * count
-        return self._allgathers("all_gather", outputs, inputs, opts)
+        return self._run_allgathers("all_gather", outputs, inputs, opts)
 
     def allgather_coalesced(self, outputs: list[Tensors], inputs: Tensors, opts: Any = None) -> Work:
         # Here outputs are a list for each rank; elsewhere one for each input.
         by_input = [[places[i] for places in outputs if i < len(places)] for i in range(len(inputs))]
-        return self._allgathers("all_gather_coalesced", by_input, inputs, opts)
+        return self._run_allgathers("all_gather_coalesced", by_input, inputs, opts)
 
-    def _allgathers(self, name: str, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Work:
+    def _run_allgathers(self, name: str, outputs: list[Tensors], inputs: Tensors, opts: Any) -> Work:
         staging = Staging(name, self._order)
 
         def prepare(places: Tensors, x: torch.Tensor) -> Call:
@@ -164,18 +164,18 @@ class Collectives(Calls):
         return self._run(name, opts, calls, [t for places in outputs for t in places], staging)
 
     def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> Work:
-        return self._allgather_singles("_all_gather_base", [output], [input], opts)
+        return self._run_allgather_singles("_all_gather_base", [output], [input], opts)
 
     def _gathered(self, output: torch.Tensor) -> Tensors:
-        """Returns the result of all_gather_single, which Gloo gives as one tensor for each rank."""
+        """Returns all_gather_single's result list: [output], or one chunk per rank if this group replaces Gloo."""
         return (
             list(output.detach().chunk(self._comm.size)) if self._backend_name == "gloo" and output.dim() else [output]
         )
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
-        return self._allgather_singles("all_gather_into_tensor_coalesced", outputs, inputs, opts)
+        return self._run_allgather_singles("all_gather_into_tensor_coalesced", outputs, inputs, opts)
 
-    def _allgather_singles(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
+    def _run_allgather_singles(self, name: str, outputs: Tensors, inputs: Tensors, opts: Any) -> Work:
         staging = Staging("all_gather_into_tensor", self._order)
 
         def prepare(out: torch.Tensor, x: torch.Tensor) -> Call:

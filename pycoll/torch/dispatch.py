@@ -1,4 +1,7 @@
-"""Accepts every signature of a call, and uses torch's dispatcher if a dispatch mode or tensor subclass must see it."""
+"""Makes the process group's methods accept all of torch's signatures, and use torch's dispatcher where needed.
+
+A call goes through the dispatcher only if a dispatch mode or a tensor subclass must see it.
+"""
 
 from collections.abc import Callable
 from functools import partial, wraps
@@ -19,14 +22,14 @@ BY_OPERATOR = {form.operator: form for form in FORMS}
 
 
 class Dispatching(Messages, operators.Dispatchable):
-    """A mixin that defines each collective in FORMS for all of its signatures.
+    """A mixin that wraps each collective in FORMS, so that it accepts all of torch's signatures for it.
 
-    The base classes' methods get the full signature, and tensors that have their own storage.
+    The base classes' methods then get only the full signature (see forms.py), and tensors that have their own storage.
     """
 
     @not_compiled
     def boxed(self) -> Any:
-        """Returns the group as an argument of torch.ops.c10d."""
+        """Returns the group as a TorchScript object, the form in which torch.ops.c10d operators take it."""
         operators.register_kernels(list(BY_OPERATOR))
         boxed = dist.ProcessGroup.boxed(self)
         keep(cast("dist.ProcessGroup", self))
@@ -52,10 +55,10 @@ class Dispatching(Messages, operators.Dispatchable):
         return work
 
     def _increment_versions(self, tensors: Any) -> None:
-        """Increments the tensors' version counters, but only in a group that replaces Gloo.
+        """Increments the tensors' autograd version counters as Gloo does, but only in a group that replaces Gloo.
 
-        Programs for other backends may run such collectives between a forward and its backward pass, where a new
-        version would make autograd raise.
+        A program written for another backend may run the collective between a forward and its backward pass, where a
+        new version would make autograd raise.
         """
         if self._backend_name == "gloo":
             modes.increment_versions(tensors)
@@ -70,7 +73,7 @@ def _has_lazy_view(outputs: Any) -> bool:
     return isinstance(outputs, torch.Tensor) and (outputs.is_conj() or outputs.is_neg())
 
 
-def _method(form: Form) -> Callable[..., Any]:
+def _make_method(form: Form) -> Callable[..., Any]:
     direct = getattr(Messages, form.names[0])
     count = len(form.parameters)
 
@@ -102,4 +105,4 @@ def _method(form: Form) -> Callable[..., Any]:
 
 for _form in FORMS:
     for _name in _form.names:
-        setattr(Dispatching, _name, _method(_form))
+        setattr(Dispatching, _name, _make_method(_form))

@@ -1,6 +1,7 @@
-"""The signatures with which torch's process groups accept each call, and their conversion to the full one.
+"""The signatures that each method of torch's ProcessGroup accepts, and their conversion to the full signature.
 
-The full signature, or long form, has tensor lists where the short form has single tensors, and an options object.
+The full signature, or long form, takes lists of tensors and an options object. A short form takes single tensors, and
+plain arguments such as `root` in place of the options.
 """
 
 from collections.abc import Sequence
@@ -10,12 +11,16 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-_FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
+_OPTION_FIELDS = {"root": "rootRank", "op": "reduceOp", "timeout": "timeout"}
 _WRITTEN_IN_PLACE = {"reduce_", "scatter_", "alltoall_base_", "barrier", "send", "recv_", "recv_any_source_"}
 
 
 class Parameter(NamedTuple):
-    """A parameter of a call. keywords: all its names. depth: how many lists enclose its tensors; None without any."""
+    """A parameter of a process group's method.
+
+    keywords: all names by which it can be passed, separated by spaces.
+    depth: 0 for a tensor, 1 for a list of tensors, 2 for a list of such lists; None if it holds no tensors.
+    """
 
     keywords: str
     depth: int | None
@@ -23,10 +28,12 @@ class Parameter(NamedTuple):
 
 
 class Form(NamedTuple):
-    """The signature of one collective.
+    """The signatures of one collective.
 
-    names: those of the method. operator: its name in torch.ops.c10d. short: what a short form takes in place of the
-    options.
+    names: the names of the process group's method, including aliases.
+    operator: the collective's name in torch.ops.c10d.
+    options: the class of its options object, or None if it takes none.
+    short: the arguments that the short form takes in place of the options object, such as "root".
     """
 
     names: tuple[str, ...]
@@ -36,9 +43,9 @@ class Form(NamedTuple):
     short: tuple[str, ...] = ()
 
     def bind(self, given: Sequence[Any], named: dict[str, Any]) -> list[Any]:
-        """Returns the arguments of the long form, with the options last.
+        """Converts a call's arguments to the full signature's positional arguments, with the options object last.
 
-        None stands for what is not given. Raises TypeError.
+        A value of None counts as not given. Raises TypeError for a missing or unexpected argument.
         """
         count = len(self.parameters)
         values, rest = [*given[:count], *[None] * (count - len(given))], given[count:]
@@ -52,13 +59,16 @@ class Form(NamedTuple):
         if is_short and self.short:
             values = [[value] for value in values]
         if self.options:
-            values.append(self._options(rest, named))
+            values.append(self._bind_options(rest, named))
         if named or len(rest) > max(len(self.short), bool(self.options)):
             raise TypeError(f"{self.names[0]}: got arguments that it does not take: {list(named or rest)}")
         return values
 
     def tensors(self, values: list[Any]) -> list[torch.Tensor]:
-        """Returns all tensors in the arguments, and turns their sequences into new lists. Raises TypeError."""
+        """Returns all tensors in `values`, the result of bind(), and replaces its tensor sequences with new lists.
+
+        Raises TypeError if a value that should be a tensor is not one.
+        """
         found = []
         for index, (_, depth, _) in enumerate(self.parameters):
             if depth == 0:
@@ -76,7 +86,10 @@ class Form(NamedTuple):
         return found
 
     def versioned(self, values: list[Any]) -> list[torch.Tensor]:
-        """Returns the CPU tensors whose versions Gloo increments, as it copies into them or divides them for a mean."""
+        """Returns the CPU tensors in `values` whose autograd version counters Gloo would increment in this call.
+
+        These are the tensors that Gloo copies into, or divides to compute a mean.
+        """
         if self.operator in ("allreduce_", "reduce_") and values[-1].reduceOp == c10d.ReduceOp.AVG:
             tensors = values[0][:1]
         elif self.operator == "allreduce_":
@@ -90,7 +103,7 @@ class Form(NamedTuple):
             tensors = [values[0]] if depth == 0 else values[0] if depth == 1 else list(chain(*values[0]))
         return [tensor for tensor in tensors if tensor.is_cpu]
 
-    def _options(self, rest: Sequence[Any], named: dict[str, Any]) -> Any:
+    def _bind_options(self, rest: Sequence[Any], named: dict[str, Any]) -> Any:
         options = named.pop("opts", rest[0] if rest else None)
         if type(options) is self.options or hasattr(options, "asyncOp"):
             return options
@@ -100,7 +113,7 @@ class Form(NamedTuple):
         for index, word in enumerate(self.short):
             value = named.pop(word, rest[index] if index < len(rest) else None)
             if value is not None:
-                setattr(options, _FIELDS[word], value)
+                setattr(options, _OPTION_FIELDS[word], value)
         return options
 
 

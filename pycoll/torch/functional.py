@@ -1,8 +1,9 @@
-"""Kernels for those of torch's functional operators that cannot reach a process group written in Python.
+"""Kernels for the functional collectives whose own kernels in torch cannot call a process group written in Python.
 
-C++ finds a group's Python methods through torch's trampoline, which lacks some. Those calls go to the group's C++
-backend, and a pycoll group has none. Two operators of compiled graphs are affected. For pycoll's groups they are
-built here from methods that the trampoline has; other groups use torch's kernels.
+C++ calls a group's Python methods through torch's pybind11 trampoline class, which lacks some methods. Calls of the
+missing methods go to the group's C++ backend, and a pycoll group has none. Compiled graphs use two affected operators:
+all_gather_into_tensor_out and batch_p2p_ops. They are reimplemented here for pycoll's groups; other groups use torch's
+kernels.
 """
 
 from typing import Any

@@ -1,4 +1,4 @@
-"""Detects ranks that still use Gloo while this rank uses pycoll in its place, and would wait for them in vain."""
+"""Detects peers that still use Gloo while this rank has replaced it with pycoll, since the rendezvous would hang."""
 
 import time
 from typing import Any
@@ -13,18 +13,21 @@ _INTERVAL = 1.0  # Seconds between two polls of the store.
 
 
 class GlooRanks:
-    """Reads the keys under which Gloo publishes its ranks' addresses. store: the one that Gloo would have had."""
+    """Detects ranks that use Gloo, by the keys under which Gloo publishes their addresses in the store.
+
+    store: the store that torch would have given to Gloo.
+    """
 
     def __init__(self, store: Any, rank: int, size: int) -> None:
-        self._store, self._rank, self._due = store, rank, time.monotonic() + _INTERVAL
-        self._watched = [0] if rank else range(1, size)
+        self._store, self._rank, self._next_poll_time = store, rank, time.monotonic() + _INTERVAL
+        self._watched_ranks = [0] if rank else range(1, size)
 
     def refuse(self) -> None:
         """Raises MismatchError on rank 0 if another rank is on Gloo, and on the other ranks if rank 0 is."""
-        if time.monotonic() < self._due:
+        if time.monotonic() < self._next_poll_time:
             return
-        self._due = time.monotonic() + _INTERVAL
-        other = next(filter(self._has_address, self._watched), None)
+        self._next_poll_time = time.monotonic() + _INTERVAL
+        other = next(filter(self._has_address, self._watched_ranks), None)
         if other is not None and not self._may_be_stale():
             cause = gloo_replaced_by()
             raise MismatchError(
@@ -36,10 +39,10 @@ class GlooRanks:
         return bool(self._store.check([f"0/{rank}"]))
 
     def _may_be_stale(self) -> bool:
-        """Returns whether the addresses in the store may be left over from an earlier group.
+        """Returns whether the Gloo addresses in the store may be left over from an earlier group.
 
-        They may be if it is a file store, which outlives its job, or if it has an address of this rank, which does not
-        use Gloo now.
+        True unless the store is a TCPStore, since a file store outlives its job. Also true if the store has an address
+        for this rank, which is not using Gloo now.
         """
         inner = self._store
         while hasattr(inner, "underlying_store"):

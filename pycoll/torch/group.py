@@ -41,9 +41,9 @@ _DESTROY_GRACE_SECONDS = 0.25
 
 @on_methods(not_compiled)
 class ProcessGroup(PlainCalls, dist.ProcessGroup):
-    """A group of ranks over pycoll. Created by dist.init_process_group("pycoll") and dist.new_group().
+    """A torch process group that runs over pycoll. Created by dist.init_process_group("pycoll") and dist.new_group().
 
-    session: a name unique among all past and future groups; the prefix of this group's keys in the store.
+    session: an ID that is unique among all past and future groups. It prefixes this group's keys in the store.
     """
 
     _is_destroyed = False
@@ -57,13 +57,15 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         self._comm, self._store = comm, dist.PrefixStore(session, store)
         self._order = CallOrder(comm)
         self.session, self._ranks = session, comm.size
-        self._barriers = self._splits = 0
+        self._barrier_count = self._split_count = 0
         live_as_group(comm)
 
     @property
     def communicator(self) -> Communicator:
-        """The pycoll communicator of the same ranks, for codecs and symmetric memory. Its calls and torch's share one
-        order."""
+        """The group's pycoll communicator, which offers codecs and symmetric memory.
+
+        Direct calls on it and torch's calls on the group form one sequence, which must be the same on all ranks.
+        """
         return self._comm
 
     # ---- Names, which C++ asks for in its own spelling
@@ -99,7 +101,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         return self
 
     def get_error(self) -> Any:
-        """Returns torch's ErrorType, which says whether an operation has failed so that the group cannot continue."""
+        """Returns torch's ErrorType: COMM_ERROR if a failure has made the group unusable, and otherwise SUCCESS."""
         kinds = torch._C._distributed_c10d.ErrorType
         return kinds.COMM_ERROR if self._comm.failed else kinds.SUCCESS
 
@@ -116,7 +118,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     )
 
     def _set_sequence_number_for_group(self) -> None:
-        """Does nothing, since the core counts operations itself."""
+        """Does nothing, since the communicator counts operations itself."""
 
     def _get_sequence_number_for_group(self) -> int:
         return self._comm.stats()["operations"]
@@ -132,11 +134,11 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         group_desc: str | None = None,
         device_types: Any = None,
     ) -> ProcessGroup | None:
-        """Creates a subgroup of `ranks`, in the given order. All of them must call it; other ranks get None."""
-        self._splits += 1
+        """Creates a subgroup of `ranks`, in the given order. Collective over `ranks`; any other rank gets None."""
+        self._split_count += 1
         if self._comm.rank not in ranks:
             return None
-        name = group_name or f"{self._name}:split:{self._splits}:{'-'.join(map(str, ranks))}"
+        name = group_name or f"{self._name}:split:{self._split_count}:{'-'.join(map(str, ranks))}"
         part = make_group(
             dist.PrefixStore(f"{name}/", self._store),
             ranks.index(self._comm.rank),
@@ -157,16 +159,17 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     def monitored_barrier(self, timeout: timedelta | float | None = None, wait_all_ranks: bool = False) -> None:
         """A barrier that reports missing ranks on rank 0. The group remains usable after the barrier fails."""
-        self._barriers += 1
+        self._barrier_count += 1
         seconds = min(self._comm.timeout, 1e8) if timeout is None else as_seconds(timeout)
-        monitored_barrier(self._comm, self._barriers, seconds, wait_all_ranks)
+        monitored_barrier(self._comm, self._barrier_count, seconds, wait_all_ranks)
 
     # ---- Shutdown
 
     def shutdown(self) -> None:
         """Waits for pending operations, then leaves the group. Idempotent.
 
-        Within destroy_process_group() it leaves the group working, as Gloo does, until nothing holds it any more.
+        If it is called by destroy_process_group(), or the group replaces Gloo, a group that has not failed stays usable
+        until nothing refers to it any more, as with Gloo.
         """
         if self._comm.failed or not (self._backend_name == "gloo" or called_by_destroy()):
             self._comm.close()
@@ -208,11 +211,14 @@ def make_group(
     session: str = "",
     replaces_gloo: bool = False,
 ) -> ProcessGroup:
-    """Creates a group of the `size` ranks that share `store`, which no others may use. Collective over them.
+    """Creates a ProcessGroup of `size` ranks. Collective over those ranks.
 
-    timeout: seconds, for the rendezvous and for every operation. world_ranks, session: see StoreRendezvous.
-    check_peers: called while the rendezvous waits; it raises if waiting is of no use.
-    replaces_gloo: the group has Gloo's name, settings and rules.
+    store: shared by the group's ranks, and used by no other rank.
+    timeout: in seconds, for the rendezvous and for every operation.
+    world_ranks: the members' global ranks, for messages; by default their ranks in the group.
+    check_peers: called periodically while the rendezvous waits. It raises to abort the wait.
+    session: an unused unique ID for the group, if all members know one already.
+    replaces_gloo: the group reports its backend as "gloo", and follows Gloo's settings and semantics.
     """
     rendezvous = rendezvous_for(store)(store, rank, size, timeout, world_ranks, check_peers, session)
     settings = Settings.from_environment(

@@ -1,6 +1,7 @@
-"""Preserves the order of a group's calls on tensors that are staged as copies, since the core sees only the copies.
+"""Keeps a group's operations on a tensor in order when some of them work on a staging copy of the tensor.
 
-As in the core, a call waits for earlier collectives, but never for a send or receive.
+The C++ core orders only the memory that it is given, and does not know which tensor a copy stands for. As in the core,
+a call waits for earlier collectives, but never for a send or receive.
 """
 
 import weakref
@@ -32,7 +33,7 @@ class CallOrder:
         self.pending: dict[int, tuple[weakref.ref[Any], dict[int, list[torch.Tensor]]]] = {}
 
     def add(self, key: int, work: Any, targets: list[torch.Tensor]) -> None:
-        """Records that the Work's copies use these tensors, until the key is discarded or the Work is freed."""
+        """Records that `work` has pending copies that use `targets`, until discard(key) or until `work` is freed."""
         pending, by_storage = self.pending, defaultdict(list)
         for tensor in targets:
             by_storage[_storage_of(tensor)].append(tensor)
@@ -42,7 +43,10 @@ class CallOrder:
         self.pending.pop(key, None)
 
     def before_use(self, tensor: torch.Tensor) -> None:
-        """Waits for pending results that are to be copied into this tensor. Only their own Works raise their errors."""
+        """Waits for the pending collectives whose results have yet to be copied into this tensor.
+
+        Their errors are not raised here, but by their own Works.
+        """
         if not self.pending:
             return
         storage = _storage_of(tensor)
@@ -52,7 +56,7 @@ class CallOrder:
                     work._end()
 
     def before_copy(self, tensor: torch.Tensor, *, is_written: bool = False) -> None:
-        """Waits for the collectives that use this tensor in place."""
+        """Waits for pending collectives that write this tensor in place, and with `is_written` also for readers."""
         if _has_address(tensor):
             await_users(self._comm, tensor, is_written=is_written)
 
@@ -80,7 +84,10 @@ def _share_memory(x: torch.Tensor, y: torch.Tensor) -> bool:
 
 
 def _addresses(tensor: torch.Tensor) -> np.ndarray:
-    """Returns an array at the tensor's addresses, whose elements must not be accessed."""
+    """Returns a NumPy array with the tensor's address, shape and strides, only for overlap tests.
+
+    Its elements must not be accessed, since the memory may be on a GPU.
+    """
     size = tensor.element_size()
     interface = {
         "version": 3,

@@ -1,4 +1,4 @@
-"""Messages between two ranks of a process group."""
+"""Point-to-point sends and receives of a process group."""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +15,7 @@ from .work import Work
 
 
 class Messages(Collectives):
-    """A mixin with send and recv. Messages of one rank and one tag arrive in the order sent."""
+    """A mixin with send and recv. Messages from the same rank with the same tag arrive in the order sent."""
 
     def send(self, tensors: Tensors, dst: int, tag: int = 0) -> Work:
         x, staging = only("send", tensors), Staging("send", self._order)

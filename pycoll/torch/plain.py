@@ -1,7 +1,8 @@
-"""The fast path of the calls, without Staging or torch's dispatcher: single tensors that the core uses in place.
+"""The process group's fast path, for single tensors that the C++ core can use in place.
 
-Each method makes the same call of the core as its base would, since ranks may differ in which of the two they use.
-Arguments are optional because torch may pass them under other keywords, which the base class handles.
+It bypasses Staging and torch's dispatcher. Each method makes the same call of the core as the base class's method
+would, since one rank may take the fast path while another does not. Arguments are optional because torch may pass them
+under other keywords, which the base class handles.
 """
 
 from typing import Any
@@ -23,7 +24,7 @@ from .reduce_op import name_of
 from .staging import lies_ready, split
 from .work import Done, InPlace, InPlaceMessage, Work
 
-_new, _begin = InPlace.__new__, c10d.Work.__init__
+_allocate_work, _init_base_work = InPlace.__new__, c10d.Work.__init__
 _NO_TIMEOUT = c10d.AllreduceOptions().timeout
 #: The Work for torch's blocking functions. They only wait for it, and a new one costs as much as a short operation.
 DROPPED = Done([])
@@ -31,11 +32,11 @@ DROPPED = Done([])
 
 @on_methods(not_traced)
 class PlainCalls(Dispatching):
-    """A mixin with the fast path. It leaves unusual calls, including all invalid ones, to its base."""
+    """A mixin with the collectives' fast path. It leaves unusual and invalid calls to its base class."""
 
     _ranks: int
 
-    def _plain(
+    def _try_fast_collective(
         self, operation: str, opts: Any, x: Any, out: Any, result: Tensors, op: str | None = None, root: int = 0
     ) -> Work | None:
         """Runs a collective on the fast path. Returns None, having done nothing, if the call does not qualify."""
@@ -62,10 +63,10 @@ class PlainCalls(Dispatching):
             raise
         return self._started(started, [out]) if started else DROPPED if torch_caller(2) else Done([out])
 
-    def _message(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
-        """Sends or receives on the fast path, or returns None.
+    def _try_fast_send_or_recv(self, operation: str, x: Any, out: Any, peer: int, tag: int) -> Work | None:
+        """Starts a send or receive on the fast path and returns its Work, or None if the call does not qualify.
 
-        It blocks under dist.send and dist.recv, which call isend or irecv and then wait at once.
+        If the caller is dist.send or dist.recv, it blocks, since these call isend or irecv and then wait at once.
         """
         if self._order.pending:
             return None
@@ -74,8 +75,8 @@ class PlainCalls(Dispatching):
         if started is None:
             return None
         if not blocking:
-            work = _new(InPlaceMessage)
-            _begin(work)
+            work = _allocate_work(InPlaceMessage)
+            _init_base_work(work)
             work._part, work._tensor, work._comm = started, x if out is None else out, self._comm
             return self._track(work)
         if started is not True:
@@ -83,8 +84,8 @@ class PlainCalls(Dispatching):
         return DROPPED
 
     def _started(self, started: Any, result: Tensors) -> Work:
-        work = _new(InPlace)  # To call the class would take a tenth of a short operation.
-        _begin(work)
+        work = _allocate_work(InPlace)  # To call the class would take a tenth of a short operation.
+        _init_base_work(work)
         work._parts, work._result, work._comm = (started,), result, self._comm
         return self._track(work)
 
@@ -99,7 +100,7 @@ class PlainCalls(Dispatching):
         single = type(opts) is c10d.AllreduceOptions and type(tensors) is list and len(tensors) == 1
         if single and (op := name_of(opts.reduceOp)):
             x = tensors[0]
-            work = self._plain("allreduce", opts, x, x, tensors, op)
+            work = self._try_fast_collective("allreduce", opts, x, x, tensors, op)
             if work or (_is_ready_in_place(x) and (work := self._run_with_options("allreduce", opts, x, x, op=op))):
                 if op == "avg" and x.is_cpu:
                     self._increment_versions(tensors)
@@ -110,7 +111,9 @@ class PlainCalls(Dispatching):
         single = type(opts) is c10d.ReduceOptions and type(tensors) is list and len(tensors) == 1
         if single and (op := name_of(opts.reduceOp)):
             x, root = tensors[0], opts.rootRank
-            if work := self._plain("reduce", opts, x, x if self._comm.rank == root else None, tensors, op, root):
+            if work := self._try_fast_collective(
+                "reduce", opts, x, x if self._comm.rank == root else None, tensors, op, root
+            ):
                 if op == "avg":
                     self._increment_versions(tensors)
                 return work
@@ -118,7 +121,7 @@ class PlainCalls(Dispatching):
 
     def reduce_scatter_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
         op = name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and not named else None
-        work = self._plain("reduce_scatter", opts, input, output, [output], op) if op else None
+        work = self._try_fast_collective("reduce_scatter", opts, input, output, [output], op) if op else None
         if not work:
             return super().reduce_scatter_single(output, input, opts, **named)
         self._increment_versions((output,))
@@ -126,12 +129,16 @@ class PlainCalls(Dispatching):
 
     def broadcast(self, tensors: Any = None, opts: Any = None, *rest: Any, **named: Any) -> Work:
         single = type(opts) is c10d.BroadcastOptions and type(tensors) is list and len(tensors) == 1
-        work = self._plain("broadcast", opts, tensors[0], tensors[0], tensors, None, opts.rootRank) if single else None
+        work = (
+            self._try_fast_collective("broadcast", opts, tensors[0], tensors[0], tensors, None, opts.rootRank)
+            if single
+            else None
+        )
         return work or super().broadcast(tensors, opts, *rest, **named)
 
     def all_gather_single(self, output: Any = None, input: Any = None, opts: Any = None, **named: Any) -> Work:
         known = type(opts) is c10d.AllgatherOptions and not named
-        work = self._plain("allgather", opts, input, output, [output]) if known else None
+        work = self._try_fast_collective("allgather", opts, input, output, [output]) if known else None
         if not work:
             return super().all_gather_single(output, input, opts, **named)
         self._increment_versions((output,))
@@ -145,7 +152,7 @@ class PlainCalls(Dispatching):
         op = (
             name_of(opts.reduceOp) if type(opts) is c10d.ReduceScatterOptions and _are_single(outputs, inputs) else None
         )
-        work = self._plain("reduce_scatter", opts, inputs[0], outputs[0], outputs, op) if op else None
+        work = self._try_fast_collective("reduce_scatter", opts, inputs[0], outputs[0], outputs, op) if op else None
         if not work:
             return super().reduce_scatter_single_coalesced(outputs, inputs, opts)
         self._increment_versions(outputs)
@@ -153,7 +160,7 @@ class PlainCalls(Dispatching):
 
     def all_gather_single_coalesced(self, outputs: Any = None, inputs: Any = None, opts: Any = None) -> Work:
         single = type(opts) is c10d.AllgatherOptions and _are_single(outputs, inputs)
-        work = self._plain("allgather", opts, inputs[0], outputs[0], outputs) if single else None
+        work = self._try_fast_collective("allgather", opts, inputs[0], outputs[0], outputs) if single else None
         if not work:
             return super().all_gather_single_coalesced(outputs, inputs, opts)
         self._increment_versions(outputs)
@@ -179,19 +186,19 @@ class PlainCalls(Dispatching):
         return super().all_to_all_single(output, input, output_split_sizes, input_split_sizes, opts, **named)
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> Work:
-        work = self._plain("barrier", opts, None, None, []) if type(opts) is c10d.BarrierOptions else None
+        work = self._try_fast_collective("barrier", opts, None, None, []) if type(opts) is c10d.BarrierOptions else None
         return work or super().barrier(timeout if opts is None else opts)
 
     def send(self, tensors: Any = None, dst: Any = None, tag: int = 0, **named: Any) -> Work:
         single = dst is not None and type(tensors) is list and len(tensors) == 1
-        work = self._message("send", tensors[0], None, dst, tag) if single else None
+        work = self._try_fast_send_or_recv("send", tensors[0], None, dst, tag) if single else None
         return work or super().send(tensors, dst, tag, **named)
 
     def recv(self, tensors: Any = None, src: Any = None, tag: int = 0, **named: Any) -> Work:
         if src is None and not named:
             return self.recv_anysource(tensors, tag)
         single = not named and src != ANY_SOURCE and type(tensors) is list and len(tensors) == 1
-        work = self._message("recv", None, tensors[0], src, tag) if single else None
+        work = self._try_fast_send_or_recv("recv", None, tensors[0], src, tag) if single else None
         return work or super().recv(tensors, src, tag, **named)
 
     _reduce_scatter_base = reduce_scatter_single

@@ -11,12 +11,15 @@ watched: Callable[[], bool] = torch.autograd._profiler_enabled
 
 
 def enter(name: str, tensors: Sequence[torch.Tensor]) -> torch.ScriptObject:
-    """Begins the range of an operation, which must follow at once."""
+    """Begins a profiler range for an operation, and returns its handle. The operation must start right afterwards."""
     return torch.autograd._record_function_with_args_enter(f"pycoll:{name}", *tensors)
 
 
 def leave_with(work: Work, mark: torch.ScriptObject) -> None:
-    """Ends the range when the operation has ended. work.wait() waits for that, so the profile is complete after it."""
+    """Ends the profiler range `mark` when `work` has ended.
+
+    work.wait() also waits for the range to end, so the profile is complete once it returns.
+    """
     ended: torch.futures.Future[None] = torch.futures.Future()
     work.ranges += (torch.ops.profiler._call_end_callbacks_on_jit_fut._RecordFunction(mark, ended),)
     # Another thread ends the range even if the operation is done, or torch would take it for synchronous.

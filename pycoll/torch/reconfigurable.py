@@ -1,6 +1,6 @@
 """The process group of init_process_group(enable_reconfigure=True), from torch 2.14 on.
 
-The caller names its members, and names them again after a failure.
+The program sets the group's members by calling reconfigure(), and calls it again after a failure.
 """
 
 import uuid
@@ -24,7 +24,7 @@ from .work import Done, Work, seconds_of
 class ReconfigurableGroup(ProcessGroup):
     """A group that is created without a rendezvous, and accepts no operation before the first reconfigure().
 
-    rank, size: what it reports until then.
+    rank, size: what rank() and size() return until then.
     """
 
     supports_reconfigure = True
@@ -50,10 +50,11 @@ class ReconfigurableGroup(ProcessGroup):
         return self._handle
 
     def reconfigure(self, opts: Any) -> Work:
-        """Makes the processes of opts.handles the group's members. Collective over them, whatever has failed before.
+        """Makes the processes in opts.handles the group's members. Collective over them, and works after any failure.
 
-        Pending operations raise PeerFailed. Raises InvalidArgument, and Timeout if some processes do not join; the
-        group is then unchanged.
+        Pending operations raise PeerFailed. Raises InvalidArgument if opts.uuid was used before, or if the handles
+        repeat or lack this process's. Raises Timeout if some processes do not join. After either error, the group is
+        unchanged.
         """
         handles = opts.handles if isinstance(opts.handles, list) else sorted(opts.handles)
         caller = f"reconfigure: rank {self.rank()}"

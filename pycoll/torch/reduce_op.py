@@ -1,4 +1,4 @@
-"""Translates torch's reduce operations into the core's."""
+"""Translates torch's ReduceOps into the names and arguments that pycoll's communicator takes."""
 
 from typing import Any
 
@@ -21,18 +21,23 @@ NAMES = {
     _Type.BOR: "or",
     _Type.BXOR: "xor",
 }
-_IN_TORCH = {"sum": torch.add, "prod": torch.mul, "min": torch.minimum, "max": torch.maximum}
-_IN_TORCH |= {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
-_BY_NUMBER = {hash(ReduceOp(kind)): name for kind, name in NAMES.items()}  # The hash is the quickest way to the kind.
+_TORCH_FUNCTIONS = {"sum": torch.add, "prod": torch.mul, "min": torch.minimum, "max": torch.maximum}
+_TORCH_FUNCTIONS |= {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
+_NAMES_BY_HASH = {
+    hash(ReduceOp(kind)): name for kind, name in NAMES.items()
+}  # The hash is the quickest way to the kind.
 
 
 def name_of(op: Any) -> Any:
-    """Returns the core's name of a ReduceOp, or None if a name alone does not describe it."""
-    return _BY_NUMBER.get(hash(op))
+    """Returns pycoll's name for a ReduceOp, such as "sum". None if it is unsupported, or has a factor (PREMUL_SUM)."""
+    return _NAMES_BY_HASH.get(hash(op))
 
 
 def operator_of(operation: str, op: Any, dtype: torch.dtype) -> dict[str, Any]:
-    """Returns the core's arguments for a ReduceOp: op, and factor if it has one."""
+    """Returns the communicator's keyword arguments for a ReduceOp: `op`, and `factor` for PREMUL_SUM.
+
+    Raises InvalidArgument if the ReduceOp or the dtype is unsupported.
+    """
     if dtype not in KNOWN:
         known = ", ".join(map(str, KNOWN))
         raise InvalidArgument(f"{operation}: got {dtype}, which is not reduced, wanted one of {known}")
@@ -46,7 +51,7 @@ def operator_of(operation: str, op: Any, dtype: torch.dtype) -> dict[str, Any]:
 
 
 def reduce_into(operation: str, total: torch.Tensor, x: torch.Tensor, name: str) -> None:
-    """Reduces two tensors of this rank, by the core's name of an operation."""
-    if name not in _IN_TORCH:
+    """Reduces `x` into `total` locally, without communication. `name` is the reduction, such as "sum"."""
+    if name not in _TORCH_FUNCTIONS:
         raise InvalidArgument(f"{operation}: got several tensors for {name}, wanted one")
-    unobserved(lambda: _IN_TORCH[name](total, x, out=total))
+    unobserved(lambda: _TORCH_FUNCTIONS[name](total, x, out=total))

@@ -1,4 +1,4 @@
-"""init_method="mpi://": ranks that mpirun started meet at a store of rank 0, without settings in the environment."""
+"""Implements init_method="mpi://": ranks from mpirun connect to a store on rank 0, without needing MASTER_ADDR."""
 
 import socket
 from collections.abc import Iterator

@@ -1,6 +1,6 @@
-"""Presents torch's tensors to the core: in place if possible, otherwise as copies that are written back afterwards.
+"""Prepares tensors for the C++ core: in place if possible, otherwise as copies that are written back afterwards.
 
-It also makes the checks that torch omits. A rank whose tensors are invalid raises InvalidArgument.
+It also makes the argument checks that torch omits. A rank whose tensors are invalid raises InvalidArgument.
 """
 
 import functools
@@ -63,7 +63,10 @@ def width(tensor: torch.Tensor) -> int:
 
 
 def only(operation: str, items: Sequence[Any]) -> Any:
-    """Returns the single item of a list, in which torch would accept one for each device."""
+    """Returns the list's only item, or raises InvalidArgument.
+
+    torch's API takes a list with one item per device, but a pycoll rank has only one device.
+    """
     if len(items) != 1:
         raise InvalidArgument(f"{operation}: got {len(items)} tensors, wanted one: a rank has one device")
     return items[0]
@@ -92,9 +95,10 @@ def split(tensor: torch.Tensor, sizes: Sequence[int] | None, ranks: int) -> list
 
 
 class Staging:
-    """Prepares one operation's tensors for the core. Those not usable in place are copied, and later copied back.
+    """Prepares one operation's tensors for the C++ core. Any that it cannot use in place are staged as copies.
 
-    Before a tensor is used, this waits for earlier collectives on it that the core cannot order because of such copies.
+    The core cannot order operations on a tensor when it sees only copies. So before a tensor is used, this class waits
+    for the earlier collectives on it where necessary.
     """
 
     __slots__ = ("_copies", "_order", "_targets", "_wrapped", "inputs", "operation")
@@ -117,10 +121,13 @@ class Staging:
             self._order.before_use(tensor)
         else:
             self.await_values(tensor)
-        return _read(tensor)
+        return _readable_by_core(tensor)
 
     def await_values(self, tensor: torch.Tensor, *, is_written: bool = False) -> None:
-        """Waits for earlier collectives on a tensor that is read before the call, and maybe written after it."""
+        """Waits for earlier collectives on a tensor, so that Python code can read it before this operation starts.
+
+        is_written: the operation also writes the tensor, so collectives that only read it are waited for too.
+        """
         self._order.before_use(tensor)
         self._order.before_copy(tensor, is_written=is_written)
 
@@ -139,7 +146,7 @@ class Staging:
         return _as_core_dtype(copy)
 
     def update(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Returns the tensor, or a copy that is written back, for an operation in place."""
+        """Returns the tensor, or a copy that is written back, for an operation that both reads and writes it."""
         self.inputs.append(tensor)
         place = self.write(tensor)
         if self._copies and self._copies[-1][0] is tensor:
@@ -148,9 +155,10 @@ class Staging:
         return place
 
     def apart(self, x: torch.Tensor, out: torch.Tensor | None, in_place: int | None = None) -> tuple[torch.Tensor, Any]:
-        """Returns the input and the output of a call, with a copy of the input if the output would overwrite it.
+        """Returns (x, out), with the input `x` cloned if it overlaps the output.
 
-        in_place: the output's offset from the input, in elements, at which the core can work in place.
+        in_place: the offset of `out` from `x`, in elements, at which the collective can work in place and needs no
+            clone.
         """
         if out is None or not _overlap(x, out):
             return x, out
@@ -160,7 +168,12 @@ class Staging:
         return x.clone(), out
 
     def unwrap(self, tensors: list[torch.Tensor], *, written: bool) -> list[torch.Tensor]:
-        """Replaces wrapper subclasses, which torch's dispatcher overlooks in lists of lists, by plain copies."""
+        """Returns `tensors` with each wrapper subclass (one with __torch_dispatch__) replaced by a plain tensor.
+
+        torch's dispatcher overlooks such subclasses in lists of lists.
+
+        written: the tensors are outputs, which copy_back() fills. Otherwise they are inputs, and are copied now.
+        """
         plain = list(tensors)
         for index, tensor in enumerate(tensors):
             if type(tensor) is not torch.Tensor and handles_operators(tensor):
@@ -183,10 +196,13 @@ class Staging:
             return joined
         for tensor in tensors:
             self.await_values(tensor)
-        return torch.cat([_read(t).flatten() for t in tensors])
+        return torch.cat([_readable_by_core(t).flatten() for t in tensors])
 
     def write_all(self, tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Returns one flat tensor that receives the elements of all tensors."""
+        """Returns one flat output tensor that stands for all `tensors`.
+
+        It is a view if they are adjacent and usable in place, and otherwise new memory that copy_back() distributes.
+        """
         self._require_one_type(tensors)
         for tensor in tensors:
             self._order.before_use(tensor)
@@ -208,7 +224,7 @@ class Staging:
 
     @property
     def is_on_host(self) -> bool:
-        """Whether copy_back() needs no stream, so that any thread can call it."""
+        """Whether copy_back() writes only CPU tensors, and so needs no CUDA stream and can run on any thread."""
         return all(tensor.is_cpu for tensor, _ in self._copies + self._wrapped)
 
     @property
@@ -260,7 +276,11 @@ class Staging:
         return tensors
 
     def split(self, tensor: torch.Tensor, sizes: Sequence[int], which: str, ranks: int) -> list[int]:
-        """Returns the core's elements for each rank. sizes: along the first dimension; none means equal parts."""
+        """Returns each rank's element count for an all-to-all, in bytes for a dtype that the core sends as bytes.
+
+        sizes: each rank's length along the first dimension; empty means equal parts.
+        which: "input" or "output", for the InvalidArgument that is raised if the sizes do not fit the tensor.
+        """
         if counts := split(tensor, sizes, ranks):
             return [count * width(tensor) for count in counts]
         rows = tensor.size(0) if tensor.dim() else 1
@@ -298,7 +318,7 @@ def _is_viewable(tensor: torch.Tensor) -> bool:
     return can_reach(tensor) and is_dense and not (tensor.is_conj() or tensor.is_neg())
 
 
-def _read(tensor: torch.Tensor) -> torch.Tensor:
+def _readable_by_core(tensor: torch.Tensor) -> torch.Tensor:
     return tensor if lies_ready(tensor) else _as_core_dtype(_contiguous_values(tensor))
 
 

@@ -18,7 +18,7 @@ from ..runtime.torch_internals.operators import owned_by_cpp
 from .completion import completions
 from .staging import Staging
 
-_begin = dist.Work.__init__
+_init_base_work = dist.Work.__init__
 
 Marks = Sequence[tuple[torch.device, Any]]  # An event for each CUDA device.
 
@@ -31,7 +31,7 @@ def as_seconds(timeout: timedelta | float) -> float:
 
 
 def seconds_of(timeout: timedelta | float | None) -> float | None:
-    """Returns a timeout in seconds, or None if none was given, which torch writes as 0 or -1 ms."""
+    """Returns a timeout in seconds, or None if it is unset. torch represents an unset timeout as 0 or -1 ms."""
     seconds = as_seconds(timeout) if timeout is not None else 0
     return seconds if seconds > 0 else None
 
@@ -49,10 +49,13 @@ def _wait_for_marks(marks: Marks) -> None:
 
 @on_methods(not_traced)
 class Work(dist.Work):
-    """The handle of one torch operation, which consists of one or more operations of the core.
+    """The handle of one torch operation, which consists of one or more operations of the C++ core.
 
-    For CUDA tensors, wait() makes the current stream wait and does not block the caller, as with NCCL. parts: the
-    core's works. result: the tensors that the future will hold. staging: has the copies to write back.
+    For CUDA tensors, wait() makes the current stream wait and does not block the caller, as with NCCL.
+
+    parts: the works of the core's operations.
+    result: the tensors that result() and the future return.
+    staging: holds the temporary copies that must be written back to the caller's tensors, if any.
     """
 
     _comm: object = None  # It keeps a group that is dropped open, until the operation has been waited for.
@@ -60,18 +63,21 @@ class Work(dist.Work):
     _copied: Marks = ()  # These events follow the copies that were written back.
     _future: Any = None
     _is_registered = False  # It is in torch's registry, under its tensors.
-    _is_simple = True  # It has no future, and is not registered.
+    _can_wait_directly = True  # It has no future, and is not registered.
     ranges: tuple[Any, ...] = ()  # These futures complete when the profiler's ranges have ended.
 
     def __init__(self, parts: Sequence[_core.Work], result: list[torch.Tensor], staging: Staging | None = None) -> None:
-        _begin(self)
+        _init_base_work(self)
         self._parts, self._result, self._staging = parts, result, staging
         self._lock = threading.RLock()  # A signal handler may wait for the Work whose wait it has interrupted.
         if staging and staging.has_copies and staging.is_on_host:
             parts[-1]._deliver_by(self._deliver)
 
     def _deliver(self) -> None:
-        """Copies results back before the group's next collective, so they are there after a barrier without wait()."""
+        """Copies staged results into the caller's tensors before the group's next collective runs.
+
+        So a program that calls barrier() in place of wait() still sees the results.
+        """
         # Its holder may be in a signal handler that waits for this thread.
         if self._lock.acquire(timeout=_LOCK_TIMEOUT):
             try:
@@ -83,12 +89,15 @@ class Work(dist.Work):
     def _register(self) -> None:
         """Registers the Work with torch, so that wait_tensor() in compiled graphs waits for it."""
         if self._parts:
-            self._is_registered, self._is_simple = True, False
+            self._is_registered, self._can_wait_directly = True, False
             for tensor in self._result:
                 register_work(tensor, self)
 
     def boxed(self) -> Any:
-        """Returns the Work as an operator's result, which may be the only reference to it."""
+        """Returns the Work as a TorchScript object, for a torch.ops.c10d operator to return.
+
+        The Work stays alive even if that object is the only reference to it.
+        """
         if not can_count():
             return owned_by_cpp(self).boxed()
         boxed = dist.Work.boxed(self)
@@ -96,7 +105,10 @@ class Work(dist.Work):
         return boxed
 
     def wait(self, timeout: timedelta | float | None = None) -> bool:
-        """Waits for the operation and returns True, or raises its error. After a timeout here, it keeps running."""
+        """Waits for the operation and returns True, or raises its error.
+
+        If `timeout` expires, the wait raises but the operation keeps running.
+        """
         self._end(seconds_of(timeout))
         self._comm = None
         for profiled in self.ranges:
@@ -178,7 +190,7 @@ class Work(dist.Work):
                 return self._end()
 
             # An error raised in a callback is one for C++ too; one given to set_exception() is not.
-            self._future, self._is_simple = done.then(result), False
+            self._future, self._can_wait_directly = done.then(result), False
         if torch._C._current_graph_task_id() != -1:
             # In a backward pass DistributedDataParallel waits for the future at the end, in C++, where every error is a
             # RuntimeError. This callback runs before that wait, and raises the error with its own type.
@@ -196,12 +208,12 @@ class Work(dist.Work):
 
 @on_methods(not_traced)
 class InPlace(Work):
-    """A minimal Work for short calls: one operation of the core, with no copies to write back and no profiler."""
+    """A lightweight Work for the fast path: a single operation, with no copies to write back and no profiler range."""
 
     _lock = threading.RLock()  # All instances share it, since it is held only to make a future.
 
     def wait(self, timeout: timedelta | float | None = None) -> bool:
-        if timeout or not self._is_simple:  # C++ gives a timeout of 0 for none.
+        if timeout or not self._can_wait_directly:  # C++ gives a timeout of 0 for none.
             return super().wait(timeout)
         self._parts[0].wait()
         self._comm = None
@@ -210,9 +222,9 @@ class InPlace(Work):
 
 @on_methods(not_traced)
 class InPlaceMessage(InPlace):
-    """The Work of a send or a receive, which programs post by the thousand.
+    """The Work of a fast-path send or receive, of which programs may post thousands at once.
 
-    Without a dict, tuple or list, each is one object for the garbage collector.
+    It uses slots and holds no tuple or list, so that each Work is only one object for the garbage collector to track.
     """
 
     __slots__ = ("_comm", "_part", "_tensor")
@@ -230,7 +242,7 @@ class InPlaceMessage(InPlace):
 
 @on_methods(not_traced)
 class Done(Work):
-    """An operation that ended before its call returned."""
+    """The Work of an operation that had already ended when its call returned."""
 
     def __init__(self, result: list[torch.Tensor]) -> None:
         super().__init__((), result)

@@ -1,4 +1,4 @@
-"""A fast path inside dist.all_reduce, whose checks and options take longer than a sum of 16 KiB in shared memory.
+"""A fast path inside dist.all_reduce, whose own overhead exceeds the time to all-reduce 16 KiB in shared memory.
 
 torch wraps that function to log exceptions. The fast path takes the wrapped function's place in the wrapper's closure,
 so dist.all_reduce stays the object that programs have imported and that torch.compile knows.
@@ -20,8 +20,11 @@ _SUM = c10d.ReduceOp.SUM
 
 
 def _is_real(tensor: Any) -> bool:
-    """Whether this is a plain tensor that is not complex. torch sums a complex tensor as a real one, and ranks must
-    agree whichever path they take."""
+    """Whether this is a torch.Tensor, not a subclass, with a dtype that is not complex.
+
+    torch all-reduces a complex tensor through a real view. A rank on the fast path must make the same call as a rank on
+    torch's path.
+    """
     return type(tensor) is torch.Tensor and not tensor.is_complex()
 
 
@@ -34,10 +37,10 @@ def _is_torch_all_reduce(function: Any) -> bool:
 
 
 def add_fast_path(kind: Any, method: Callable[..., Any], operations: Mapping[Any, str]) -> None:
-    """Makes dist.all_reduce pass plain tensors straight to the communicator of a group of class `kind`.
+    """Makes dist.all_reduce pass plain tensors straight to the communicator if the group's class is `kind`.
 
-    method: the class's allreduce, which a program may have replaced to see the calls. operations: the core's names of
-    torch's reduce operations.
+    method: the class's original allreduce. The fast path is skipped if a program has replaced it to observe the calls.
+    operations: maps torch's reduce operations to their names in pycoll's C++ core.
     """
     cells: Any = getattr(c10d.all_reduce, "__closure__", None) or ()
     original: Any = cells[0].cell_contents if len(cells) == 1 else None

@@ -5,12 +5,14 @@ from types import FrameType
 from typing import Any
 
 _PACKAGE = "torch.distributed.checkpoint"
-_DEPTH = 12  # Subclasses, schedulers and trainers may wrap an optimizer's methods.
+_MAX_FRAMES_SEARCHED = 12  # Subclasses, schedulers and trainers may wrap an optimizer's methods.
 
 
 def get_state_dict_options() -> Any:
-    """Returns the StateDictOptions, if get_state_dict() or get_optimizer_state_dict() is asking for an optimizer's
-    state."""
+    """Returns the StateDictOptions if this thread is in torch's get_state_dict() or get_optimizer_state_dict().
+
+    Returns None unless that call is reading an optimizer's state.
+    """
     frame = _frame_of("_get_optim_state_dict")
     return frame and frame.f_locals.get("info")
 
@@ -27,7 +29,7 @@ def is_initializing_state() -> bool:
 
 def _frame_of(function: str) -> FrameType | None:
     frame: FrameType | None = sys._getframe(1)
-    for _ in range(_DEPTH):
+    for _ in range(_MAX_FRAMES_SEARCHED):
         if frame is None:
             break
         if frame.f_code.co_name == function and frame.f_globals.get("__name__", "").startswith(_PACKAGE):

@@ -1,7 +1,8 @@
 """Lets torch.distributed.checkpoint save and load a state dict that differs between ranks.
 
-Its planners keep one rank's copy of each plain tensor, and load only the keys that a fresh state dict has. So a marked
-dict is saved as one object under its rank's number, and is given the keys that the checkpoint has before it is loaded.
+torch's planners keep only one rank's copy of each plain tensor, and load only the keys that a fresh state dict has. So
+a dict that per_rank() has marked is saved as one object, under a key with its rank's number. Before loading, the dict's
+keys are replaced by keys that the checkpoint has.
 """
 
 import copy
@@ -26,7 +27,7 @@ OPTIONAL = "pycoll_optional"  # If this is true in a marked dict, a checkpoint t
 
 
 class _Parameters(list[Any]):
-    """Tensors that are copied and staged with a state, but that torch.save and Snapshot leave out."""
+    """A list of parameters in a state dict. deepcopy copies it, but pickling (torch.save) and Snapshot leave it out."""
 
     def __repr__(self) -> str:
         return f"<{len(self)} parameters>"
@@ -41,8 +42,10 @@ class _Parameters(list[Any]):
 def per_rank(state: dict[str, Any], parameters: Collection[Any] = ()) -> dict[str, Any]:
     """Returns a copy of a state dict with a marker that makes torch.distributed.checkpoint save it for each rank.
 
-    After loading, optim.checkpoint.states_of() extracts the ranks' states. parameters: this rank's parameters, if they
-    differ between ranks, since the checkpoint's model is then a mixture of all ranks'.
+    After loading, training.state.checkpoint.states_of() extracts the ranks' states.
+
+    parameters: this rank's model parameters, to be saved too. Pass them if they differ between ranks, since the
+        checkpoint's own model entry is then a mixture of several ranks' parameters.
     """
     if planners := sys.modules.get("torch.distributed.checkpoint.default_planner"):  # It is slow to import.
         patch_planners(planners.DefaultSavePlanner, planners.DefaultLoadPlanner)
@@ -85,8 +88,10 @@ def _per_rank_dicts(tree: Any, prefix: str = "") -> Iterator[tuple[str, dict[str
 
 
 def _keyed_by_rank(tree: Any) -> Any:
-    """Returns the tree with each marked dict stored under this rank's number. Only containers that have one are
-    copied."""
+    """Returns a nested state dict with each dict from per_rank() moved under a key with this rank's number.
+
+    `tree` is not modified. Only the containers that hold such a dict are copied.
+    """
     if is_loaded(tree):
         return tree
     if isinstance(tree, dict) and BY_RANK in tree:
@@ -102,7 +107,10 @@ def _keyed_by_rank(tree: Any) -> Any:
 def _prepare_for_load(state: dict[str, Any], prefix: str, keys: Collection[str]) -> None:
     """Rewrites a dict from per_rank() in place, so that its keys select the saved states for this rank to load.
 
-    These are the states of the saved ranks that equal this rank modulo the world size, or else one other rank's state.
+    This rank loads the state of every saved rank r with r % world size == this rank. If there is no such r, because the
+    job has grown, it loads one other rank's state.
+
+    keys: all keys in the checkpoint.
     """
     (rank, ranks), start = world_position(), f"{prefix}{BY_RANK}.rank"
     if saved := sorted(int(key.removeprefix(start)) for key in keys if key.startswith(start)):

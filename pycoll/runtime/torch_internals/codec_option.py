@@ -16,9 +16,9 @@ from .dynamo import not_compiled
 
 #: The message for a model in which a named codec finds nothing to compress.
 NO_MATRIX = "leaves its gradients uncompressed while it trains no matrix of 16- or 32-bit floats of at least 4 KiB"
-_STEPS = 3  # An optimizer's training has begun after this many steps.
-_FEW_ELEMENTS = 1024  # The option would not compress fewer, such as a learned temperature beside the model.
-_reported: set[str] = set()
+_STEPS_BEFORE_WARNING = 3  # An optimizer's training has begun after this many steps.
+_MIN_ELEMENTS_TO_WARN = 1024  # The option would not compress fewer, such as a learned temperature beside the model.
+_reported_topics: set[str] = set()
 #: The step count of each optimizer that has stepped. "auto" uses these optimizers to tell what a codec costs.
 stepped_optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
@@ -29,21 +29,21 @@ class Option(NamedTuple):
     codec: str
 
     def say(self, sentence: str, topic: str = "") -> None:
-        """Writes a message to stderr, unless this process has already written it, or another with the same `topic`."""
-        if (topic or sentence) not in _reported:
-            _reported.add(topic or sentence)
+        """Writes a message to stderr, unless this process has already written it or one with the same `topic`."""
+        if (topic or sentence) not in _reported_topics:
+            _reported_topics.add(topic or sentence)
             sys.stderr.write(f"pycoll: PYCOLL_CODEC is {self.codec}: {sentence}\n")
 
     def say_of_model(self, kind: str, groups: Sequence[Any], sentence: str) -> None:
-        """Writes a message about a model, only on the rank that is first in all of the model's process groups.
+        """Writes a message about a model, only on the process that is rank 0 in all of the model's process `groups`.
 
-        If these groups have one rank each, the job's rank 0 writes it.
+        If each of the groups has only one rank, the job's rank 0 writes it.
         """
         if not any(group.rank() for group in [each for each in groups if each.size() > 1] or [dist.group.WORLD]):
             self.say(f"{kind} {sentence}")
 
     def say_of_dense_bytes(self, rank: int, sentence: str) -> None:
-        """Writes a line on rank 0 about why most bytes travel uncompressed, unless another line has explained that."""
+        """Writes, on rank 0, why most bytes are sent uncompressed. Only the first such explanation is written."""
         if rank == 0:
             self.say(sentence, "dense bytes")
 
@@ -69,7 +69,7 @@ class UseWatch:
 
         c10d._update_default_pg = note_group  # type: ignore[assignment]
         register_optimizer_step_post_hook(self._after_step)
-        atexit.register(lambda: self._report(0) if self._rank_zero_pid == os.getpid() else None)
+        atexit.register(lambda: self._warn_if_uncompressed(0) if self._rank_zero_pid == os.getpid() else None)
 
     def note_model(self, model: Any, parameters: Iterable[torch.Tensor]) -> None:
         """Registers a DDP or FSDP2 model and the parameters that it averages, so that they cause no warning here."""
@@ -82,7 +82,9 @@ class UseWatch:
         if torch.compiler.is_dynamo_compiling():
             return
         stepped_optimizers[optimizer] = steps = stepped_optimizers.get(optimizer, 0) + 1
-        if steps > _STEPS or (dist.get_rank() != 0 if dist.is_initialized() else os.environ.get("RANK") != "0"):
+        if steps > _STEPS_BEFORE_WARNING or (
+            dist.get_rank() != 0 if dist.is_initialized() else os.environ.get("RANK") != "0"
+        ):
             return
         if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
             self._option.say_of_dense_bytes(
@@ -90,15 +92,15 @@ class UseWatch:
                 "ZeroRedundancyOptimizer broadcasts all weights uncompressed in every step; to compress them, replace "
                 'it and DDP with pycoll.ShardedOptimizer(codec="auto", weight_codec="int8")',
             )
-        others = self._count_others(optimizer)
-        if steps == _STEPS:
-            self._report(others)
+        others = self._count_elements_outside_models(optimizer)
+        if steps == _STEPS_BEFORE_WARNING:
+            self._warn_if_uncompressed(others)
 
-    def _count_others(self, optimizer: Any) -> int:
-        """Returns how many of the optimizer's elements have gradients but belong to no model from note_model().
+    def _count_elements_outside_models(self, optimizer: Any) -> int:
+        """Counts the optimizer's parameter elements that have gradients but are in no model registered by note_model().
 
-        It also marks the optimizer's parameters as stepped. The elements of models' parameters that no optimizer has
-        stepped are subtracted, since this optimizer may hold copies of them.
+        It also marks the optimizer's parameters as stepped. Registered parameters that no optimizer has stepped are
+        subtracted from the count, since this optimizer may be stepping copies of them, such as float32 master weights.
         """
         own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
         models = list(self._models.values())
@@ -108,10 +110,10 @@ class UseWatch:
         # If no optimizer has a model's parameters, this one may step their copies, as in mixed precision by hand.
         return sum(each.numel() for each in others) - sum(sum(counts.values()) for counts in models)
 
-    def _report(self, others: int) -> None:
+    def _warn_if_uncompressed(self, others: int) -> None:
         if not self._has_model:
             result = "has compressed nothing, since no model has trained"
-        elif others >= _FEW_ELEMENTS:
+        elif others >= _MIN_ELEMENTS_TO_WARN:
             result = f"leaves the gradients of {others:,} weights uncompressed, since they have not trained"
         else:
             return

@@ -1,7 +1,7 @@
-"""Finds the DistributedDataParallel around a parameter, by a patch that records each one in its forward pass.
+"""Finds the DistributedDataParallel model that holds a parameter, by a patch that records models in their forward pass.
 
-torch keeps no list of them. A search of the heap would miss those that gc.freeze() has frozen, and a hook on the
-constructor would miss copies and those that were built before pycoll was imported.
+torch keeps no list of DDP models. A search of the heap would miss models that gc.freeze() has frozen. A hook on the
+constructor would miss copied models, and models that were built before pycoll was imported.
 """
 
 import functools
@@ -17,12 +17,15 @@ from . import warn_unsupported
 from .dynamo import frame_skipper, not_compiled
 
 _models: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-_callbacks: list[Callable[[Any], None]] = []
+_first_forward_callbacks: list[Callable[[Any], None]] = []
 
 
 def watch_ddp(on_first_forward: Callable[[Any], None] | None = None) -> None:
-    """Starts recording DistributedDataParallel models. The callback gets each one before its next forward pass."""
-    _callbacks.extend(filter(None, [on_first_forward]))
+    """Starts recording DistributedDataParallel models as they run a forward pass.
+
+    on_first_forward: called with each newly recorded model, just before that pass.
+    """
+    _first_forward_callbacks.extend(filter(None, [on_first_forward]))
     _patch()
 
 
@@ -40,7 +43,7 @@ def _patch() -> None:
         # torch.compile breaks its graph at DDP's C++ reducer, and then runs this function uncompiled.
         if not is_compiling() and id(self) not in _models:
             _models[id(self)] = self
-            for callback in _callbacks:
+            for callback in _first_forward_callbacks:
                 callback(self)
         return original(self, *inputs, **kwargs)
 

@@ -16,15 +16,17 @@ from ...base.threads import once
 from .codec_option import Option, UseWatch
 from .dynamo import not_compiled, not_traced
 
-_OWN_HOOK = "it has a hook of its own; remove that one to use the option"
+_OWN_HOOK_REASON = "it has a hook of its own; remove that one to use the option"
 _DEFAULT_BUCKET_BYTES = 25 << 20
 # With one of these arguments, the script has chosen its buckets, or DDP's constructor changes the module.
-_KEEP_BUCKETS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_named_params")
+_KEEP_BUCKETS_ARGUMENTS = ("bucket_cap_mb_list", "mixed_precision", "delay_all_reduce_named_params")
 
 
 class _ReplaceableHook:
-    """A replaceable communication hook. DDP accepts only one hook, ever, so this one forwards buckets, and a script can
-    still register its own later."""
+    """The state of the one communication hook that DDP accepts, which forwards each bucket to `self.hook`.
+
+    That attribute can be replaced, so a script can still register its own hook after PYCOLL_CODEC has installed one.
+    """
 
     def __init__(self, hook: Any, model: Any, watch: UseWatch) -> None:
         self.hook = hook  # It takes a bucket, and returns a future.
@@ -38,7 +40,9 @@ def _forward_bucket(route: _ReplaceableHook, bucket: dist.GradBucket) -> torch.f
 
 
 def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
-    """Patches DistributedDataParallel. Call it once. If that is not possible, it raises and leaves DDP as it is.
+    """Patches DistributedDataParallel to apply PYCOLL_CODEC. Call it once.
+
+    If torch lacks an internal that the patch needs, it raises and leaves DDP unchanged.
 
     load: returns the module pycoll.torch.ddp.default_hook, which is imported lazily to keep `import torch` fast.
     """
@@ -61,7 +65,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             with suppress(RuntimeError):  # Frameworks also register hooks in the reducer directly.
                 register_in_reducer(model.reducer, route, _forward_bucket)
                 return route
-        report_unchanged(model, obstacle or _OWN_HOOK)
+        report_unchanged(model, obstacle or _OWN_HOOK_REASON)
         return None
 
     def add_route(model: Any) -> None:
@@ -85,8 +89,10 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             resized[self] = options, _averaged_parameters(self)
 
     def restore_buckets(model: Any) -> None:
-        """Rebuilds the reducer, which cannot be resized, so that a script's own hook gets the buckets that it would
-        have without the option."""
+        """Restores DDP's default bucket size, so a script's own hook gets the same buckets as without PYCOLL_CODEC.
+
+        DDP's reducer cannot be resized, so a new one is built.
+        """
         plain, (options, averaged) = object.__new__(kind), resized.pop(model)
         options |= {"init_sync": False, "static_graph": model.static_graph}
         with torch.inference_mode(False), _requiring_grad(averaged):
@@ -127,7 +133,7 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
             return register(self, state, hook)
         self._check_comm_hook(hook)
         route.hook, routes[self] = functools.partial(hook, state), None
-        return report_unchanged(self, _OWN_HOOK)
+        return report_unchanged(self, _OWN_HOOK_REASON)
 
     def broadcast_state(process_group: Any, tensors: list[torch.Tensor], buffer_size: int, src: int = 0) -> None:
         """Replaces dist._broadcast_coalesced, which torch uses for a model's weights and buffers and nothing else."""
@@ -142,9 +148,9 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
 
 
 def _averaged_parameters(model: Any) -> torch.nn.Module:
-    """Returns a new Module that holds only the parameters that a newly constructed DDP model averages.
+    """Returns a new Module that holds only the parameters whose gradients a newly constructed DDP model averages.
 
-    It preserves that set, even if the script later changes its own module.
+    The Module keeps that set of parameters, even if the script later changes its own model.
     """
     averaged, module = set(model._build_params_for_reducer()[0]), torch.nn.Module()
     module._parameters.update((name, each) for name, each in model.module.named_parameters() if each in averaged)
@@ -173,7 +179,11 @@ def _may_choose_bucket_size(arguments: dict[str, Any]) -> bool:
     module = arguments.get("module")
     if not isinstance(module, torch.nn.Module) or not dist.is_initialized():
         return False  # DDP will say what is wrong.
-    return not ("bucket_cap_mb" in arguments or any(map(arguments.get, _KEEP_BUCKETS)) or _has_sparse_gradients(module))
+    return not (
+        "bucket_cap_mb" in arguments
+        or any(map(arguments.get, _KEEP_BUCKETS_ARGUMENTS))
+        or _has_sparse_gradients(module)
+    )
 
 
 def _has_sparse_gradients(module: torch.nn.Module) -> bool:
@@ -182,7 +192,7 @@ def _has_sparse_gradients(module: torch.nn.Module) -> bool:
 
 def _why_unsupported(model: Any) -> str:
     if getattr(model, "_comm_hooks", None):
-        return _OWN_HOOK
+        return _OWN_HOOK_REASON
     if getattr(model, "_use_python_reducer", False) or not hasattr(model, "reducer"):
         return "it does not use the reducer that takes hooks"
     if _has_sparse_gradients(model.module):

@@ -1,6 +1,6 @@
 """Keeps torch.compile from compiling the backend's Python code as if it were the program's own.
 
-torch.compiler.disable does the same, but it takes seconds to import, and its wrapper costs as much as a short call.
+torch.compiler.disable does the same, but takes seconds to import, and its wrapper costs as much as a small collective.
 """
 
 import functools
@@ -15,8 +15,10 @@ from . import warn_unsupported
 
 @functools.cache
 def frame_skipper(callees: str = "SKIP") -> Callable[[Any], object] | None:
-    """Returns the function that makes Dynamo skip a code object, if this torch has one. callees: Dynamo's action for
-    the functions that the code calls."""
+    """Returns a function that makes Dynamo skip a code object, or None if this torch release has no way to do so.
+
+    callees: Dynamo's action for the functions that the skipped code calls, "SKIP" or "DEFAULT".
+    """
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, getattr(frames._FrameAction, callees))

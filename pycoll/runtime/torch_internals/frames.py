@@ -1,4 +1,4 @@
-"""Reads from torch's stack frames what torch does not tell a backend."""
+"""Inspects the Python call stack for information that torch does not pass to a backend."""
 
 import sys
 from types import FrameType
@@ -49,13 +49,12 @@ def called_by_sharded_tensor() -> bool:
 
 
 def called_by_flight_recorder() -> bool:
-    """Whether the caller was called by torch, to decide if a new group gets torch's flight recorder."""
+    """Whether torch called the caller in order to decide if a new process group gets torch's flight recorder."""
     return torch_caller(2) == "_maybe_attach_flight_recorder"
 
 
 def messages_in_batch() -> int:
-    """Returns the length of the list that torch's batch_isend_irecv() is posting on this thread, or 0 outside that
-    call."""
+    """Returns the number of sends and receives in the batch_isend_irecv() running on this thread, or 0 if none is."""
     frame = sys._getframe().f_back
     while frame is not None and not (frame.f_globals is _C10D_GLOBALS and frame.f_code.co_name == "batch_isend_irecv"):
         frame = frame.f_back
@@ -63,7 +62,7 @@ def messages_in_batch() -> int:
 
 
 def named_backends() -> dict[str, str]:
-    """Returns the backends of the group that is being created, by device type."""
+    """Returns the backend name for each device type of the process group that torch is creating on this thread."""
     frame = sys._getframe().f_back
     while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
         frame = frame.f_back

@@ -7,7 +7,10 @@ from . import warn_unsupported
 
 
 def reduced_parameters() -> list[Any] | None:
-    """Returns the FSDPParams in the buffer of the running gradient reduction, which omits those without a gradient."""
+    """Returns the FSDPParams whose gradients FSDP2 is reducing on this thread, or None if they cannot be found.
+
+    Parameters without a gradient are not in FSDP2's buffer, and so not in the result.
+    """
     frame = sys._getframe().f_back
     while frame is not None and "reduce_scatter_comm" not in frame.f_code.co_varnames:
         frame = frame.f_back
@@ -33,13 +36,13 @@ def sharded_shapes() -> list[Any]:
 
 
 def modules_of(parameters: list[Any]) -> list[Any]:
-    """Returns the modules whose fully_shard has created any of these parameters."""
+    """Returns the modules that were passed to fully_shard and manage any of these sharded parameters."""
     wanted = set(map(id, parameters))
     return list(dict.fromkeys(module for module, parameter, _ in _sharded_parameters() if id(parameter) in wanted))
 
 
 def holds_back_gradients(model: Any) -> bool:
-    """Whether backward passes without synchronization have left gradients that are not in the parameters' grad."""
+    """Whether FSDP2 holds gradients from unsynchronized backward passes that are not yet in the parameters' .grad."""
     states = [module._get_fsdp_state() for module in model.modules() if hasattr(type(module), "_get_fsdp_state")]
     groups = [group for state in states for group in param_groups_of(state)]
     held = [getattr(group, "_partial_reduce_output", None) for group in groups]
@@ -66,6 +69,6 @@ def _sharded_parameters() -> list[tuple[Any, Any, Any]]:
 
 
 def param_groups_of(state: Any) -> list[Any]:
-    """Returns the FSDPParamGroups of one call of fully_shard. A module without parameters has none."""
+    """Returns the FSDPParamGroups in the `state` of one fully_shard call. A module without parameters has none."""
     groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
     return [group for group in groups if group is not None]

@@ -15,15 +15,17 @@ from .codec_option import Option, UseWatch
 from .dynamo import not_traced
 from .fsdp import param_groups_of
 
-_MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
+_FSDP_STATE_MODULE = "torch.distributed.fsdp._fully_shard._fsdp_state"
 
 
 def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
-    """Patches FSDP2's backward pass. Call it once. load: returns the module pycoll.torch.fsdp.default_fsdp.
+    """Patches FSDP2's backward pass to apply PYCOLL_CODEC. Call it once.
 
-    Compression is set up in a backward pass that synchronizes gradients over all of the model's ranks, since one
-    replica may run other passes by itself. A pipeline's schedule runs every backward pass without synchronization, and
-    then calls post_backward() to reduce.
+    Setting up compression is collective, and one replica may run unsynchronized passes alone. So the set-up waits for a
+    backward pass that synchronizes gradients over all of the model's ranks. A pipeline schedule runs every backward
+    pass without synchronization and then calls post_backward() to reduce, so post_backward() is patched too.
+
+    load: returns the module pycoll.torch.fsdp.default_fsdp.
     """
     insert = _composable_state._insert_module_state
     connections: weakref.WeakValueDictionary[Any, Any] = weakref.WeakValueDictionary()
@@ -66,12 +68,12 @@ def install(load: Callable[[], Any], option: Option, watch: UseWatch) -> None:
         return None
 
     def insert_and_patch(module: Any, state: Any) -> None:
-        if _MODULE in sys.modules:
-            patch(sys.modules[_MODULE])
+        if _FSDP_STATE_MODULE in sys.modules:
+            patch(sys.modules[_FSDP_STATE_MODULE])
         insert(module, state)
 
-    if _MODULE in sys.modules:
-        patch(sys.modules[_MODULE])
+    if _FSDP_STATE_MODULE in sys.modules:
+        patch(sys.modules[_FSDP_STATE_MODULE])
     else:
         _composable_state._insert_module_state = insert_and_patch
 

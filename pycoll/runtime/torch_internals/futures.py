@@ -1,6 +1,6 @@
-"""Makes a fork raise where it would wait for a torch future that only a thread of its parent can complete.
+"""Makes a forked child raise instead of hanging on a torch future that only a thread of its parent can complete.
 
-Failing such futures at the fork would run their callbacks a second time, in each worker of a DataLoader.
+Failing such futures at the time of the fork would run their callbacks a second time, in each worker of a DataLoader.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from ...errors import Error
 def refuse_waits(is_fork: Callable[[], bool]) -> None:
     """Patches torch's Future.wait() to raise Error for any unfinished future if is_fork() is true.
 
-    It covers all futures, since torch does not tell which ones depend on pycoll's.
+    It covers all futures, since torch does not tell which ones depend on a pycoll operation.
     """
     future: Any = torch._C.Future
     wait = future.wait

@@ -13,7 +13,7 @@ from .dynamo import not_compiled, on_methods
 
 @on_methods(not_compiled)
 class BackendView:
-    """A view of a group as its own backend, which passes isinstance() checks for ProcessGroupGloo."""
+    """A proxy that acts as a pycoll group's backend object, and passes isinstance() checks for ProcessGroupGloo."""
 
     def __init__(self, group: Any) -> None:
         self._group = group

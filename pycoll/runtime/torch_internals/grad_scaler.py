@@ -1,7 +1,7 @@
 """Patches torch.amp.GradScaler, so that optimizers and hooks can learn the loss scale before gradients are sent.
 
-scale() marks the backward passes of its results, unscale_() runs a hook, step() records its optimizer, and update()
-ends an iteration. Their results do not change.
+The patched scale() records which scaler a backward pass belongs to, unscale_() first runs a callback, step() records
+its optimizer, and update() clears the recorded optimizers. The methods' results do not change.
 """
 
 import functools
@@ -19,7 +19,7 @@ from . import unsupported
 
 @dataclass
 class _Pass:
-    """A backward pass of a scaled loss. Autograd holds it as a callback, so it lives as long as the pass does."""
+    """Records the scaler of a running backward pass. Autograd holds it as a no-op callback, until the pass ends."""
 
     scaler: Any
 
@@ -45,8 +45,10 @@ def scaler_of_pass() -> Any:
 
 
 def scale_on_gpu(scaler: Any) -> torch.Tensor | None:
-    """Returns the scale tensor if it is on a GPU, where get_scale() would wait for it. update() overwrites this
-    tensor."""
+    """Returns the scaler's loss scale tensor if it is on a GPU, where get_scale() would synchronize; otherwise None.
+
+    The scaler's update() overwrites this tensor.
+    """
     scale = getattr(scaler, "_scale", None)
     return scale if isinstance(scale, torch.Tensor) and scale.is_cuda else None
 

@@ -6,16 +6,17 @@ from collections.abc import Iterable
 from itertools import chain, compress
 from typing import Any
 
-_searching = threading.Lock()  # Ranks may be threads, and one must not unfreeze the heap during another's search.
+_search_lock = threading.Lock()  # Ranks may be threads, and one must not unfreeze the heap during another's search.
 
 
 def instances_of(kind: type, older: Iterable[object]) -> list[Any]:
     """Returns all instances of the class, including unreachable ones that have not been garbage-collected yet.
 
-    older: objects that the instances refer to. If gc.freeze() hides one of these, the frozen objects are searched too.
+    older: objects that the wanted instances refer to. If gc.freeze() has hidden one of them from the search, it may
+        have hidden instances too, so the frozen objects are then searched as well.
     """
     older = list(older)
-    with _searching:
+    with _search_lock:
         found = _unfrozen_instances((kind, *set(map(type, older))))
         if not set(map(id, older)) <= set(map(id, found)) and gc.get_freeze_count():  # Counting is slow.
             gc.unfreeze()

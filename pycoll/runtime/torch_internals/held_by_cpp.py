@@ -1,8 +1,8 @@
-"""Keeps the Python half of a Work or a process group alive for as long as torch's C++ holds the other half.
+"""Keeps the Python object of a Work or a process group alive for as long as torch holds its C++ object.
 
-pybind11 frees the Python half with its last reference in Python, and C++ then calls the base class's methods, which
-hang or raise. torch does not tell who holds an object, so its reference count is read from memory. That depends
-on the layout of pybind11's and c10's objects, and is done only in the releases of torch that were tested.
+pybind11 frees the Python object with its last Python reference, and C++ then calls the base class's methods, which hang
+or raise. torch does not tell who holds a C++ object, so its reference count is read from memory. That depends on the
+layout of pybind11's and c10's objects, and is done only in the releases of torch that were tested.
 """
 
 import atexit
@@ -22,12 +22,12 @@ from ...base.threads import start_thread
 from ...errors import TransportError
 from .dynamo import not_compiled
 
-_TESTED = ("2.13.0", "2.16.0")  # Try a further release with tests/torch_backend/test_group_life.py.
+_TESTED_TORCH_VERSIONS = ("2.13.0", "2.16.0")  # Try a further release with tests/torch_backend/test_group_life.py.
 _POLL_SECONDS = 0.02  # between two checks of the kept objects
-_LAST_SECONDS = 10.0  # that the exit waits for something to be freed
+_EXIT_WAIT_SECONDS = 10.0  # that the exit waits for something to be freed
 
-_kept: dict[int, Any] = {}  # by id
-_watching: dict[int, threading.Lock] = {}  # by process; held while its thread runs
+_kept_alive: dict[int, Any] = {}  # by id
+_watcher_locks: dict[int, threading.Lock] = {}  # by process; held while its thread runs
 _is_exiting = False
 
 
@@ -41,7 +41,7 @@ def _cpp_refcount(instance: Any) -> int:
 @functools.cache
 def can_count() -> bool:
     """Whether _cpp_refcount() works with this torch: the release was tested, and a self-test passes."""
-    if torch.__version__.partition("+")[0] not in _TESTED:
+    if torch.__version__.partition("+")[0] not in _TESTED_TORCH_VERSIONS:
         return False
     for instance in (type("Work", (dist.Work,), {})(), type("Group", (dist.ProcessGroup,), {})(0, 1)):
         alone, _boxed = _cpp_refcount(instance), instance.boxed()
@@ -51,22 +51,25 @@ def can_count() -> bool:
 
 
 def keep(instance: dist.Work | dist.ProcessGroup) -> None:
-    """Keeps the object alive until C++ no longer holds it; until the process ends if the count cannot be read."""
+    """Keeps the object alive until C++ no longer holds it, or until exit if its C++ reference count cannot be read."""
     if not can_count():
-        _kept[id(instance)] = instance
+        _kept_alive[id(instance)] = instance
     elif _cpp_refcount(instance) == 1:
-        _kept.pop(id(instance), None)
+        _kept_alive.pop(id(instance), None)
     else:
-        _kept[id(instance)] = instance
-        lock = _watching.setdefault(os.getpid(), threading.Lock())
+        _kept_alive[id(instance)] = instance
+        lock = _watcher_locks.setdefault(os.getpid(), threading.Lock())
         if lock.acquire(blocking=False):
             with suppress(TransportError):  # Without a thread, all is kept until the process ends.
-                start_thread("pycoll references", functools.partial(_watch, lock))
+                start_thread("pycoll references", functools.partial(_poll_kept_objects, lock))
 
 
 def keep_work_of_join() -> None:
-    """Patches DDP's reducer to keep alive the Work that counts the ranks with inputs. Under join(), DDP passes it to
-    the reducer, and drops it before the wait."""
+    """Patches DDP's reducer to keep alive the Work of the all-reduce that counts the ranks that still have inputs.
+
+    Under join(), DDP passes this Work to the C++ reducer, and drops its Python reference before the reducer waits for
+    it.
+    """
     reducer: Any = dist.Reducer
     give = reducer._set_forward_pass_work_handle
     works: weakref.WeakKeyDictionary[Any, dist.Work] = weakref.WeakKeyDictionary()
@@ -78,27 +81,32 @@ def keep_work_of_join() -> None:
     reducer._set_forward_pass_work_handle = not_compiled(give_and_keep)
 
 
-def _watch(lock: threading.Lock) -> None:
+def _poll_kept_objects(lock: threading.Lock) -> None:
     while True:
         time.sleep(_POLL_SECONDS)
-        for key in list(_kept):
-            _release(key)
+        for key in list(_kept_alive):
+            _release_if_unused(key)
         lock.release()  # It is released first, so that whoever adds something now starts a thread or is seen here.
-        if _is_exiting or not (_kept and lock.acquire(blocking=False)):
+        if _is_exiting or not (_kept_alive and lock.acquire(blocking=False)):
             return
 
 
 @atexit.register
 def _stop_watching() -> None:
-    """Stops the polling thread at exit. torch's destructors release the GIL, and abort the process if their thread
-    wants it back during finalization."""
+    """Stops the thread that polls the kept objects, at exit.
+
+    Freeing an object runs torch's destructors, which release the GIL. They abort the process if their thread tries to
+    reacquire the GIL during interpreter shutdown.
+    """
     global _is_exiting
     _is_exiting = True
-    _watching.setdefault(os.getpid(), threading.Lock()).acquire(timeout=_LAST_SECONDS)  # No further thread starts.
+    _watcher_locks.setdefault(os.getpid(), threading.Lock()).acquire(
+        timeout=_EXIT_WAIT_SECONDS
+    )  # No further thread starts.
 
 
-def _release(key: int) -> None:
+def _release_if_unused(key: int) -> None:
     # It is taken out before it is counted, so that a concurrent keep() is never undone.
-    instance = _kept.pop(key, None)
+    instance = _kept_alive.pop(key, None)
     if instance is not None and _cpp_refcount(instance) > 1:
-        _kept[key] = instance
+        _kept_alive[key] = instance

@@ -1,7 +1,8 @@
 """Module hooks that pycoll's optimizers install, and that stay out of copies, pickles and exports of the model.
 
-Scripts copy, pickle and export a model between steps. With a hook of register_forward_pre_hook(), pickle and
-torch.jit.script would fail. torch calls the items() of forward hooks, whereas TorchScript compiles their values().
+Scripts copy, pickle and export a model between steps. With a hook from register_forward_pre_hook(), pickle and
+torch.jit.script would fail. So a module's dict of hooks is patched to omit pycoll's hooks when it is pickled, and from
+values(), which TorchScript compiles. torch still runs the hooks, since it reads the dict by items().
 """
 
 import functools
@@ -16,18 +17,18 @@ from .dynamo import not_compiled
 
 #: The hooks that torch calls for every module.
 GLOBAL_HOOKS = torch.nn.modules.module._global_forward_pre_hooks
-_PREFIX = "pycoll "  # torch's own keys are numbers.
+_KEY_PREFIX = "pycoll "  # torch's own keys are numbers.
 _STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 
 
 def add_hook(hooks: Any, hook: Callable[..., None]) -> None:
-    """Puts a hook first in GLOBAL_HOOKS or in one of a module's dicts of forward hooks."""
+    """Inserts `hook` at the front of `hooks`, which is GLOBAL_HOOKS or one of a module's dicts of forward hooks."""
     _put_first(hooks, hook)
     if hooks is GLOBAL_HOOKS:
-        _exempt_from_warning()
+        _silence_global_hook_warning()
     else:
         hooks.__reduce_ex__ = lambda protocol: _program_hooks(hooks).__reduce_ex__(protocol)
-        hooks.values = functools.partial(_values, hooks)
+        hooks.values = functools.partial(_program_hook_values, hooks)
 
 
 def add_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
@@ -46,7 +47,7 @@ def remove_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> Non
 @not_compiled
 def remove_hook(hooks: Any, hook: Callable[..., None]) -> None:
     """Removes a hook from a dict of hooks, if it is there."""
-    if hooks.pop(f"{_PREFIX}{id(hook)}", None) and (not hooks or len(_program_hooks(hooks)) == len(hooks)):
+    if hooks.pop(f"{_KEY_PREFIX}{id(hook)}", None) and (not hooks or len(_program_hooks(hooks)) == len(hooks)):
         vars(hooks).clear()
 
 
@@ -59,12 +60,12 @@ def has_gradient_hook(parameter: torch.Tensor) -> bool:
 
 @not_compiled
 def _program_hooks(hooks: Any) -> OrderedDict[Any, Any]:
-    return OrderedDict(item for item in list(hooks.items()) if not str(item[0]).startswith(_PREFIX))
+    return OrderedDict(item for item in list(hooks.items()) if not str(item[0]).startswith(_KEY_PREFIX))
 
 
 def _put_first(hooks: Any, hook: Callable[..., None]) -> None:
     """Inserts a hook before the script's own hooks, which may read the weights."""
-    key = f"{_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
+    key = f"{_KEY_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
     hooks[key] = hook
     hooks.move_to_end(key, last=False)
 
@@ -77,15 +78,15 @@ def _call_and_reduce(hooks: Any, protocol: int) -> Any:
 
 
 @not_compiled
-def _values(hooks: Any) -> Any:
+def _program_hook_values(hooks: Any) -> Any:
     return _program_hooks(hooks).values()
 
 
 @once
-def _exempt_from_warning() -> None:
+def _silence_global_hook_warning() -> None:
     """Patches torch so that a compiled module does not warn that pycoll's global hooks also run for its wrapper.
 
-    That behaviour is intended.
+    pycoll's hooks are meant to run for the wrapper too. The script's own global hooks still cause the warning.
     """
     if original := getattr(torch.nn.modules.module, "_has_any_global_hook", None):
 

@@ -1,7 +1,8 @@
-"""Registers kernels for torch.ops.c10d that call Python process groups, so that modes and subclasses see the calls.
+"""Registers torch.ops.c10d kernels that call Python process groups, so dispatch modes and subclasses see collectives.
 
-torch's own kernels require a C++ backend. pycoll's run just before them, and redispatch the calls of other groups. That
-costs those groups a Python call, so the kernels are registered only when a pycoll group first uses the dispatcher.
+torch's own kernels require a C++ backend. pycoll's kernels run just before torch's, and redispatch the calls of groups
+that are not pycoll's. That costs those groups a Python call, so the kernels are registered only when a pycoll group
+first uses the dispatcher.
 """
 
 import functools
@@ -24,7 +25,12 @@ _Key = torch._C.DispatchKey
 _KEYS_AFTER_BACKEND_SELECT = torch._C._dispatch_keyset_full_after(_Key.BackendSelect)
 _MILLISECOND = timedelta(milliseconds=1)
 #: The fields of a call's options, by their names as arguments of an operator.
-_FIELDS = {"root_rank": "rootRank", "root_tensor": "rootTensor", "async_op": "asyncOp", "device_ids": "device_ids"}
+_OPTION_FIELDS = {
+    "root_rank": "rootRank",
+    "root_tensor": "rootTensor",
+    "async_op": "asyncOp",
+    "device_ids": "device_ids",
+}
 
 _lock = threading.RLock()  # A signal handler may interrupt its holder.
 _libraries: list[torch.library.Library] = []  # The kernels last as long as their library.
@@ -32,23 +38,27 @@ _boxed_ops: dict[tuple[int, float], Any] = {}
 _unboxed_ops: dict[int, dist.ReduceOp] = {}  # by the hash of the boxed one
 #: Each factor of PREMUL_SUM is an op of its own. The cache keeps this many, besides those that traced graphs hold.
 MAX_BOXED_OPS = 256
-_evictable: dict[tuple[int, float], None] = {}  # The least recently used comes first.
+_evictable_op_keys: dict[tuple[int, float], None] = {}  # The least recently used comes first.
 
 
-class _Caller(threading.local):
+class _CallerState(threading.local):
     # A boxed Work does not keep its Python object alive, so whoever will unbox it holds that here.
     works: list[dist.Work] | None = None
 
 
-_caller = _Caller()
+_caller_state = _CallerState()
 
 
 class Dispatchable:
     """A mixin for process groups whose torch.ops.c10d calls are handled by pycoll's kernels."""
 
     def _run_operator(self, operator: str, arguments: list[Any], options: dict[str, Any]) -> Any:
-        """Runs an operator and returns its Work. arguments: those of the group's method, without its options. options:
-        the fields of those options."""
+        """Runs the collective of a torch.ops.c10d operator, and returns its Work.
+
+        operator: the operator's name, such as "allreduce_".
+        arguments: the arguments for the group's corresponding method, without its options object.
+        options: the fields of that options object, by name.
+        """
         raise NotImplementedError
 
 
@@ -68,14 +78,14 @@ def dispatch(group: Any, name: str, arguments: Sequence[Any], options: Any) -> d
     arguments: the arguments of that method, without its options.
     """
     operator, parameters = _operator(name)
-    outer, _caller.works = _caller.works, []
+    outer, _caller_state.works = _caller_state.works, []
     try:
         with torch._C.DisableTorchFunction():
             remaining = iter([torch.empty(1, dtype=torch.uint8, device="cpu")] if name == "barrier" else arguments)
             result = operator(*(_argument(parameter, group, options, remaining) for parameter in parameters))
         return dist.Work.unbox(result[1] if isinstance(result, (tuple, list)) else result)
     finally:
-        _caller.works = outer
+        _caller_state.works = outer
 
 
 @functools.cache
@@ -93,7 +103,7 @@ def _argument(parameter: str, group: Any, options: Any, remaining: Any) -> Any:
         return options.timeout // _MILLISECOND
     if parameter.endswith("split_sizes"):
         return [int(size) for size in next(remaining)]
-    return getattr(options, _FIELDS[parameter]) if parameter in _FIELDS else next(remaining, None)
+    return getattr(options, _OPTION_FIELDS[parameter]) if parameter in _OPTION_FIELDS else next(remaining, None)
 
 
 @not_compiled
@@ -105,7 +115,7 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
         raise _Boxed(values["reduce_op"])
     if not isinstance(group, Dispatchable) or keys.has(_Key.Meta):
         return operator.redispatch(keys & _KEYS_AFTER_BACKEND_SELECT, *given)
-    options = {field: values.pop(parameter) for parameter, field in _FIELDS.items() if parameter in values}
+    options = {field: values.pop(parameter) for parameter, field in _OPTION_FIELDS.items() if parameter in values}
     if "timeout" in values:
         options["timeout"] = values.pop("timeout") * _MILLISECOND
     if "reduce_op" in values:
@@ -113,10 +123,10 @@ def _kernel(name: str, keys: Any, *given: Any) -> Any:
     values.pop("sparse_indices", None)
     values.pop("config", None)
     work = group._run_operator(name, [] if name == "barrier" else list(values.values()), options)
-    if _caller.works is None:
+    if _caller_state.works is None:
         work = owned_by_cpp(work)
     else:
-        _caller.works.append(work)
+        _caller_state.works.append(work)
     boxed = dist.Work.boxed(work)
     return (given[0], boxed) if len(operator._schema.returns) == 2 else boxed
 
@@ -155,15 +165,15 @@ def _box(op: dist.ReduceOp) -> Any:
             try:
                 unobserved(lambda: _Boxer(0, 1).allreduce([torch.empty(0)], options))
             except _Boxed as boxed:
-                _boxed_ops[key], _evictable[key] = boxed.args[0], None
+                _boxed_ops[key], _evictable_op_keys[key] = boxed.args[0], None
                 _unboxed_ops[hash(boxed.args[0])] = options.reduceOp
-        if key in _evictable:
-            del _evictable[key]
+        if key in _evictable_op_keys:
+            del _evictable_op_keys[key]
             if not _is_recording_graph():
-                _evictable[key] = None
-        if len(_evictable) > MAX_BOXED_OPS:
-            oldest = next(iter(_evictable))
-            del _evictable[oldest], _unboxed_ops[hash(_boxed_ops[oldest])], _boxed_ops[oldest]
+                _evictable_op_keys[key] = None
+        if len(_evictable_op_keys) > MAX_BOXED_OPS:
+            oldest = next(iter(_evictable_op_keys))
+            del _evictable_op_keys[oldest], _unboxed_ops[hash(_boxed_ops[oldest])], _boxed_ops[oldest]
         return _boxed_ops[key]
 
 

@@ -1,8 +1,8 @@
-"""A probe for each patch and inspection, which raises if the installed torch is not as expected.
+"""Self-tests (probes) of pycoll's patches and inspections of torch. Each raises if the installed torch differs.
 
-Probes apply the patches for good, so `pycoll doctor` runs them in a process of its own. They open no socket.
-Dynamo, FSDP2 and ShardedTensor take seconds to import, so their probes read bytecode instead of running it. Each probe
-imports the module that it tests, since that import may be what fails.
+Probes apply the patches permanently, so `pycoll doctor` runs them in a process of its own. They open no socket. Dynamo,
+FSDP2 and ShardedTensor take seconds to import, so their probes read bytecode instead of running it. Each probe imports
+the module that it tests, since that import may be what fails.
 """
 
 import inspect
@@ -39,13 +39,13 @@ def _code_in(file: str) -> list[CodeType]:
     return list(_nested_code(SourceFileLoader("probed", str(Path(torch.__file__).parent / file)).get_code("probed")))
 
 
-def _uses(file: str, name: str) -> bool:
+def _file_uses_name(file: str, name: str) -> bool:
     return any(name in (*code.co_names, *code.co_consts) for code in _code_in(file))
 
 
 def _require_names(file: str, *names: str) -> None:
     for name in names:
-        _require(_uses(file, name), f"torch/{file} does not use {name}")
+        _require(_file_uses_name(file, name), f"torch/{file} does not use {name}")
 
 
 class _CompletedWork(dist.Work):
@@ -55,7 +55,10 @@ class _CompletedWork(dist.Work):
 
 @contextmanager
 def _mock_world(**methods: Any) -> Iterator[Any]:
-    """Yields a default group with these methods, as rank 0 of 2. Its `backends` are what named_backends() has found."""
+    """Installs and yields a mock default process group that has these methods, as rank 0 of 2.
+
+    The group's attribute `backends` holds what named_backends() returned while the group was being created.
+    """
     from .frames import named_backends
 
     def create(*_: Any) -> Any:
@@ -254,8 +257,10 @@ def _probe_operators() -> None:
 
 
 def _probe_functional() -> None:
-    """Checks what the kernels of torch/functional.py rely on: the operators' argument counts, and a kernel of torch's
-    to which they pass other backends' calls."""
+    """Checks the functional operators that pycoll/torch/functional.py overrides.
+
+    Each must have the expected number of arguments, and a default kernel to which other backends' calls can be passed.
+    """
     for name, count in (("all_gather_into_tensor_out", 4), ("batch_p2p_ops", 5)):
         if operator := getattr(torch.ops._c10d_functional, name, None):
             has_kernel = operator.default.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeExplicitAutograd)

@@ -1,4 +1,4 @@
-"""A hook on the end of every profile. torch has none for a profile that other code has started."""
+"""A hook that runs when any torch profiler session ends. torch offers none for sessions that other code has started."""
 
 import functools
 from collections.abc import Callable

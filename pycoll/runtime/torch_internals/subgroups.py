@@ -1,7 +1,7 @@
 """Creates a process group without affecting the names of the script's own groups.
 
-new_group() cannot: it takes its name from a count of the script's calls, or of the groups that a rank is in, and ranks
-may differ in both.
+dist.new_group() cannot be used for that. It derives a group's name from the number of earlier calls, or from the number
+of groups that a rank is in, and ranks may differ in both numbers.
 """
 
 from collections.abc import Sequence
@@ -17,12 +17,11 @@ _MOST_SECONDS = 1e8  # torch's clocks count nanoseconds, and overflow with a tim
 
 
 def subgroup(group: Any, ranks: Sequence[int]) -> Any:
-    """Returns the group of these ranks of `group`, with its backends and timeout. torch destroys it with the default
-    group.
+    """Returns a process group of the given ranks of `group`, with the same backends and timeout.
 
-    The first call makes it, and is collective over `ranks`. Every rank of the job must create the same number of
-    subgroups, since torch hashes the number of a rank's groups into the names of split_group() and of
-    use_local_synchronization.
+    The first call creates the subgroup, and is collective over `ranks`. torch destroys it with the default group. Every
+    rank of the job must create the same number of subgroups, since torch hashes the number of a rank's groups into the
+    names of groups from split_group() and new_group(use_local_synchronization=True).
     """
     members = [dist.get_global_rank(group, rank) for rank in ranks]
     name = f"{c10d._world.pg_names[group]}:{'-'.join(map(str, members))}"

@@ -1,4 +1,4 @@
-"""A hook on Module.zero_grad(), whose calls cannot otherwise be detected for parameters without a gradient."""
+"""A hook on Module.zero_grad(). Without it, a call leaves no trace on parameters that have no gradient."""
 
 import functools
 from collections.abc import Callable

@@ -1,5 +1,7 @@
-"""Gradient averaging in DDP's hook. DDP hands over each full bucket during the backward pass, its all-reduce starts at
-once, and DDP waits for all of them at the end of that pass.
+"""Gradient averaging in pycoll's DDP communication hook.
+
+DDP hands over each full bucket during the backward pass, and the bucket's all-reduce starts at once. DDP waits for all
+buckets at the end of the pass.
 """
 
 import math
@@ -26,13 +28,13 @@ Gradients = dict[torch.Tensor, torch.Tensor]  # Flat gradients, by parameter.
 
 
 def gradients_in(buffer: torch.Tensor, parameters: list[torch.Tensor]) -> tuple[torch.Tensor, ...]:
-    """Returns each parameter's flat view of a bucket, which has two real numbers for each complex one."""
+    """Splits a bucket's buffer into a flat gradient view per parameter. DDP stores a complex element as two reals."""
     width = 2 if parameters[0].is_complex() and not buffer.is_complex() else 1
     return tuple(buffer.split([width * parameter.numel() for parameter in parameters]))
 
 
 class HookAveraging:
-    """Averages DDP's buckets through a Reducer, whose step counts backward passes."""
+    """Averages DDP's buckets through pycoll's Reducer. Each backward pass counts as one step of the Reducer."""
 
     def __init__(self, reducer: Reducer, connection: Connection, layout: SavedBuckets) -> None:
         self._reducer, self._connection, self._layout = reducer, connection, layout
@@ -47,8 +49,8 @@ class HookAveraging:
         # These describe the present pass.
         self._is_first_pass = True
         self._buckets: dict[int, list[torch.Tensor]] = {}
-        self._unsent: Gradients = {}
-        self._unchecked: list[tuple[Work, torch.Tensor]] = []
+        self._unsent_gradients: Gradients = {}
+        self._awaiting_overflow_check: list[tuple[Work, torch.Tensor]] = []
 
     # The hook.
 
@@ -64,13 +66,13 @@ class HookAveraging:
             note_end = reducer.note_bucket(contents_of(reducer.compression, self._buckets[index]), index)
         work = self._average(index, is_last, buffer)
         if reducer.checks_overflow:
-            self._unchecked.append((work, buffer))
+            self._awaiting_overflow_check.append((work, buffer))
         if is_last:
             self._end_pass()
         return bucket_future(work, note_end)
 
     def parameters_of_pass(self) -> list[torch.Tensor]:
-        """Returns the parameters of all buckets of the pass, or [] if its last bucket has not arrived."""
+        """Returns the parameters of all buckets of this backward pass, or [] if its last bucket has not arrived."""
         return [parameter for members in self._buckets.values() for parameter in members] if self._is_last else []
 
     # A pass.
@@ -88,7 +90,7 @@ class HookAveraging:
         # An earlier pass has shown that all ranks have the same kind of device, and so decide alike.
         if self._buckets and isinstance(comm, Communicator):
             reducer.overlap.open(comm, bucket.buffer())
-        self._buckets, self._unchecked = {}, []
+        self._buckets, self._awaiting_overflow_check = {}, []
         reducer.note_gradient()
         reducer.begin_pass()
 
@@ -100,12 +102,13 @@ class HookAveraging:
     def _end_pass(self) -> None:
         """Ends a backward pass.
 
-        It waits for the buckets only if it must check them for an overflow, which may roll back the residuals of all.
+        It waits for the buckets' all-reduces only if they must be checked for a loss-scale overflow. An overflow in any
+        bucket may roll back the residuals of all buckets, and sets all gradients to NaN.
         """
         self._reducer.overlap.finish()
         self._reducer.count_step()
         self._is_first_pass = False
-        unchecked, self._unchecked, has_overflowed = self._unchecked, [], True
+        unchecked, self._awaiting_overflow_check, has_overflowed = self._awaiting_overflow_check, [], True
         try:
             for work, _ in unchecked:
                 work.wait()
@@ -123,11 +126,11 @@ class HookAveraging:
         parts = self._layout.cut(index, is_last, parameters)
         if self._reducer.is_idle:
             return (self.start_plain or self._start_whole)(buffer)
-        is_late = bool(self._unsent)
-        self._unsent.update(zip(parameters, gradients_in(buffer, parameters), strict=True))
+        is_late = bool(self._unsent_gradients)
+        self._unsent_gradients.update(zip(parameters, gradients_in(buffer, parameters), strict=True))
         works = []
         for number, members in parts.items():
-            gradients = {parameter: self._unsent.pop(parameter) for parameter in members}
+            gradients = {parameter: self._unsent_gradients.pop(parameter) for parameter in members}
             view = self._view(number, members) if any(map(self._reducer.takes, members)) else None
             works += self._start_part(number, gradients, view)
         work = self._combine(works, buffer)
@@ -139,7 +142,10 @@ class HookAveraging:
         return BucketWork([self._reducer.start(Bucket(buffer))], buffer)
 
     def _start_part(self, number: int, gradients: Gradients, view: View | None) -> list[Any]:
-        """Starts to average the uncompressed gradients, and separately those in `view`. Returns the works."""
+        """Starts to average the gradients of bucket `number`, and returns the works.
+
+        The parameters in `view` are sent with the codec. All other gradients go uncompressed, in a separate all-reduce.
+        """
         lossy = {parameter: gradients[parameter] for parameter in (view.layout.keys if view else ())}
         buckets = []
         if exact := [gradient for parameter, gradient in gradients.items() if parameter not in lossy]:
@@ -158,10 +164,10 @@ class HookAveraging:
         return False
 
     def _view(self, number: int, parameters: list[torch.Tensor]) -> View:
-        """Returns the View of the feedback store that holds these parameters' residual.
+        """Returns the View of the error-feedback store that holds these parameters' residual.
 
-        It is cached by bucket number, and is rebuilt after a checkpoint is loaded, or the buckets or the kind of codec
-        change.
+        The View is cached by bucket number. It is rebuilt after a checkpoint is loaded, or if the bucket's parameters
+        or `_is_in_place` change.
         """
         store, key = self._reducer.store, (list(map(id, parameters)), self._is_in_place)
         if number in self._views and self._views[number][0] == key and self._views[number][1] in store.views:

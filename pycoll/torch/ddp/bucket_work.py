@@ -11,18 +11,21 @@ from ..work import Marks, Work, mark
 
 
 class BucketWork(Work):
-    """The Work of one bucket. If its gradients were rotated for the codec, the first thread that waits rotates back."""
+    """The Work of one bucket's all-reduces.
+
+    If the gradients were rotated before encoding, the first thread that waits applies the inverse rotation.
+    """
 
     def __init__(self, works: list[Any], buffer: torch.Tensor) -> None:
         parts = [part for work in works for part in (work.parts if isinstance(work, RotatedWork) else [work])]
         super().__init__(parts, [buffer])
-        self._rotated = [work for work in works if isinstance(work, RotatedWork)]
+        self._rotated_works = [work for work in works if isinstance(work, RotatedWork)]
 
     def _copy_back(self) -> None:
         with self._lock:
-            if self._rotated:
-                while self._rotated:
-                    self._rotated.pop().finish()
+            if self._rotated_works:
+                while self._rotated_works:
+                    self._rotated_works.pop().finish()
                 self._copied = mark(self._result)
             super()._copy_back()
 
@@ -35,7 +38,7 @@ class SideStreams:
 
     @contextmanager
     def behind_current(self, device: torch.device) -> Iterator[None]:
-        """Switches to the device's side stream, which first waits for the current one. Does nothing without a GPU."""
+        """Runs the block on the device's side stream, which first waits for the current stream. A no-op on the CPU."""
         if device.type != "cuda":
             yield
             return
@@ -54,16 +57,16 @@ class Enqueued(Work):
 
     def __init__(self, buffer: torch.Tensor, side: SideStreams) -> None:
         super().__init__((), [buffer])
-        self._side, self._copied = side, side.marks()
+        self._side_streams, self._copied = side, side.marks()
 
     def bucket_future(self, note_end: Callable[[], None] | None) -> Any:
-        """Returns a future that is set on the side stream.
+        """Returns a future that holds the bucket's buffer, and whose result is set on the side stream.
 
         It avoids Future.then(), whose callback would run on another stream from torch's pool for each bucket.
         """
         buffer = self._result[0]
         future: torch.futures.Future[Any] = torch.futures.Future(devices=[buffer.device] * buffer.is_cuda)
-        with self._side.behind_current(buffer.device):
+        with self._side_streams.behind_current(buffer.device):
             if note_end:
                 note_end()
             future.set_result(buffer)
@@ -71,7 +74,10 @@ class Enqueued(Work):
 
 
 def bucket_future(work: Any, note_end: Callable[[], None] | None = None) -> Any:
-    """Returns the future that DDP expects for an operation on a bucket. note_end: called when that has ended."""
+    """Returns the future that DDP expects from a hook: it holds the bucket's tensor once `work` has ended.
+
+    note_end: called when `work` has ended.
+    """
     if isinstance(work, Enqueued):
         return work.bucket_future(note_end)
 

@@ -50,7 +50,7 @@ from .saved_buckets import SavedBuckets
 
 
 class HookState(ModelFeedback):
-    """The settings of compress_hook, and each parameter's residual. Created by :func:`state`."""
+    """The settings of compress_hook, and each parameter's error-feedback residual. Created by :func:`state`."""
 
     _is_implicit = False  # The script does not know of the hook, which therefore uses Gloo's settings.
     _device: torch.device | None = None  # The buckets' device, once one has arrived.
@@ -79,20 +79,22 @@ class HookState(ModelFeedback):
         self._layout = SavedBuckets([parameter for _, parameter in self._named] if compression else [])
         self._averaging: HookAveraging | None = None
         self._lacks_kernels = self._was_captured = False
-        self._has_names, self._is_checked = bool(self._named), compression is None
+        self._has_names, self._is_model_checked = bool(self._named), compression is None
         if compression:
             self._attach(parameter for _, parameter in self._named)
         journal().systems.add(self)
 
     @property
     def communicator(self) -> Communicator | None:
-        """The communicator over the group's ranks, or None if the group itself carries the payloads."""
+        """pycoll's communicator over the group's ranks, or None if the process group sends the encoded gradients."""
         return self._connection.communicator
 
     @property
     def _connection(self) -> Connection:
-        """The connection between the ranks, which the first access makes collectively: in state(), or at the first use
-        of a state that was made before the process group."""
+        """The Connection between the ranks. The first access creates it, and is collective.
+
+        That access is in state(), or at the first use of a HookState that was created before init_process_group().
+        """
         if self._current_connection is None:
             self._current_connection = self._connect(self._group or dist.group.WORLD)
         return self._current_connection
@@ -115,17 +117,17 @@ class HookState(ModelFeedback):
         return connection
 
     def _check_for_group(self, connection: Connection) -> None:
-        """Raises InvalidArgument if the process group cannot carry the payloads with these settings.
+        """Raises InvalidArgument if `codec` or `on_failure` is unsupported when the process group sends the gradients.
 
-        It is called once it is certain that the group, and not a communicator, carries them.
+        It is called once it is certain that the process group, and not a pycoll communicator, sends them.
         """
         if refusal := why_not_by_group(connection.compression, self._on_failure):
             raise InvalidArgument(refusal)
 
     def _travels_by(self, group: Any) -> bool:
-        """Whether the payloads are sent by the process group itself, and not by a pycoll communicator.
+        """Whether the encoded gradients are sent by the process group itself, and not by a pycoll communicator.
 
-        That depends on the device, so before the first bucket the result is a guess.
+        That depends on the gradients' device, so before the first bucket the result is a guess.
         """
         device = self._device or (self._named[0][1].device if self._named and takes_cpu_tensors(group) else None)
         return has_gpu_backend(group) and (device is None or device.type == "cuda")
@@ -149,9 +151,9 @@ class HookState(ModelFeedback):
         return (GroupAveraging if is_by_group else HookAveraging)(reducer, connection, self._layout)
 
     def _is_captured(self, buffer: torch.Tensor) -> bool:
-        """Returns whether a CUDA graph is being captured with a codec in use.
+        """Returns whether a CUDA graph is being captured with a codec in use. Rank 0 warns the first time.
 
-        A graph would replay one step's choices and random numbers, so its gradients stay dense.
+        A graph would replay one step's codec decisions and random numbers, so captured gradients stay uncompressed.
         """
         compression = self._reducer.compression
         if not (compression and buffer.is_cuda and torch.cuda.is_current_stream_capturing()):
@@ -169,15 +171,15 @@ class HookState(ModelFeedback):
         if self._averaging is None or is_captured or self._lacks_kernels:
             return bucket_future(start_as_ddp(buffer, self._group or dist.group.WORLD))
         future = self._averaging.start(bucket)
-        if not self._is_checked and (parameters := self._averaging.parameters_of_pass()):
-            self._is_checked = True
+        if not self._is_model_checked and (parameters := self._averaging.parameters_of_pass()):
+            self._is_model_checked = True
             self._check_model(parameters)
         return future
 
     def _check_model(self, parameters: list[torch.Tensor]) -> None:
-        """Attaches the state to the model and warns of an unsuitable codec, after the first pass.
+        """Attaches this state to the model and warns of an unsuitable codec, after the first backward pass.
 
-        Without names, the parameters are unknown before that.
+        If the script has not passed named_parameters, the parameters are unknown before then.
         """
         compression = self._reducer.compression
         assert compression
@@ -188,14 +190,16 @@ class HookState(ModelFeedback):
         warn_if_sparse("compress_hook", self._connection.rank, compression, parameters)
 
     def stats(self) -> dict[str, Any]:
-        """Returns ``comm.stats``, and under ``"buckets"`` the ``residual_norm`` of each bucket with error feedback."""
+        """Returns the communicator's stats(), plus ``"buckets"``: each error-feedback bucket's ``residual_norm``."""
         views = [view for view in self._reducer.store.views if view.residual is not None]
         buckets = [{"residual_norm": self._reducer.store.residual_norm(view, torch.float64)} for view in views]
         return {**(self._current_connection.stats() if self._current_connection else {}), "buckets": buckets}
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns this rank's residuals and PowerSGD's factors by parameter name, and the names in each bucket.
-        Residuals differ between ranks, so each rank saves its own."""
+        """Returns this rank's residuals and PowerSGD factors by parameter name, and each bucket's parameter names.
+
+        Residuals differ between ranks, so each rank saves its own.
+        """
         self._require_names()
         connection, reducer = self._connection, self._reducer
         residuals, factors = reducer.store.save_unscaled(), reducer.store.save_factors()
@@ -217,8 +221,10 @@ class HookState(ModelFeedback):
         return full_state(state, self._connection.channel.gather_object(state, root))
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
-        """Loads this rank's state, or the states of all former ranks. The mean of the residuals over ranks stays as it
-        was."""
+        """Loads this rank's state dict, or the state dicts of all ranks of the saved run, whose size may have differed.
+
+        The residuals are redistributed so that their mean over the ranks is preserved.
+        """
         self._require_names()
         rank, ranks, reducer = self._connection.rank, self._connection.size, self._reducer
         store, by_name = reducer.store, dict(self._named)
@@ -241,7 +247,7 @@ class HookState(ModelFeedback):
         return self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickles as None, since a saved model has no ranks. state_dict() has what a checkpoint needs."""
+        """Pickles as None, since a pickled model is not connected to any ranks. Use state_dict() for checkpoints."""
         return type(None), ()
 
     def _require_names(self) -> None:

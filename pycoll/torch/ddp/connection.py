@@ -26,9 +26,9 @@ Parse = Callable[[], Compression | None]
 
 
 def has_gpu_backend(group: Any) -> bool:
-    """Returns whether a backend such as NCCL carries the group's CUDA tensors.
+    """Returns whether a backend such as NCCL, and not pycoll or Gloo, handles the group's CUDA tensors.
 
-    Gloo would copy them to the host, and block.
+    Gloo does not count, since it copies CUDA tensors to the host, and blocks.
     """
     if isinstance(group, ProcessGroup) and not (isinstance(group, RoutedGroup) and "cuda" in group.others):
         return False
@@ -84,10 +84,10 @@ def connect_by_communicator(
 
 
 def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.device) -> Connection:
-    """Connects the ranks through the process group itself, whose CUDA backend is another, such as NCCL. Collective.
+    """Connects the ranks through the process group itself, whose CUDA backend is not pycoll but, say, NCCL. Collective.
 
-    Settings that why_not_by_group() rejects on all ranks raise no error here, since they may be meant for a model on
-    the CPU.
+    Raises InvalidArgument for an invalid codec, and MismatchError if the ranks' codecs differ. Settings that
+    why_not_by_group() rejects on all ranks raise no error here, since they may be meant for a model on the CPU.
     """
     compression, error = None, ""
     try:
@@ -108,7 +108,7 @@ def connect_by_group(group: Any, parse: Parse, on_failure: str, device: torch.de
 
 
 def why_not_by_group(compression: Compression | None, on_failure: str) -> str:
-    """Returns why a process group cannot carry the payloads with these settings, or "" if it can."""
+    """Returns why the process group itself cannot send the encoded gradients with these settings, or "" if it can."""
     if on_failure == "continue":
         return "state: on_failure is 'continue', but the group's own backend has GPU tensors"
     if compression is None or not (compression.codec.encodes_alone or compression.codec.has_encoded_factors):

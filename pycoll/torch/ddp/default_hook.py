@@ -30,14 +30,14 @@ from .connection import Connection
 from .plain_mean import PlainMean
 
 _SMALL_MODEL_BYTES = 4 * MIB  # Up to this size, "auto" keeps DDP's buckets and results on a low-latency link.
-_SPARSE_BYTES = 4 * MIB  # A sparse codec selects within a bucket, so the size is part of what a script means.
+_SPARSE_BUCKET_BYTES = 4 * MIB  # A sparse codec selects within a bucket, so the size is part of what a script means.
 _LOW_RANK_FACTOR = 8  # Each of its two factors takes an eighth of two bits, so its payloads are then as long.
 _LOW_LATENCY_SECONDS = 0.008  # A link has low latency if an empty all-reduce takes less than this.
 # A link is fast if it averages the sample within the first time. After the second, no further try is needed.
 _SAMPLE_ELEMENTS, _FAST_SECONDS, _SURELY_SLOW_SECONDS = 1 << 16, 7e-4, 0.01
 _COUNTED_PASSES = (5, 9)  # The bytes between these compressed passes are compared with those that the script sends.
 _MODEL_KIND = "DistributedDataParallel"
-_ONE_HOST = "all ranks are on one host"
+_ONE_HOST_REASON = "all ranks are on one host"
 
 _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDictionary()
 
@@ -45,17 +45,18 @@ _equal_tensors: weakref.WeakKeyDictionary[Any, EqualTensors] = weakref.WeakKeyDi
 class _ImplicitState(HookState):
     """The HookState that PYCOLL_CODEC installs without the script's knowledge.
 
-    connection: that of another model, if any, with which this one shares the channel and the choice of codec="auto".
+    connection: another model's Connection to reuse, or None. The two models then share the channel, and the codec that
+        codec="auto" chooses.
     """
 
     _is_implicit = True
 
     def __init__(self, option: Option, plain: PlainMean, device: torch.device, connection: Connection | None) -> None:
-        self._option, self._plain, self._device, self._shared = option, plain, device, connection
+        self._option, self._plain, self._device, self._shared_connection = option, plain, device, connection
         super().__init__(option.codec, process_group=plain.group, timeout=timeout_of(plain.group))
 
     def _connect(self, group: Any) -> Connection:
-        return self._shared or super()._connect(group)
+        return self._shared_connection or super()._connect(group)
 
     def _begin(self, device: torch.device) -> HookAveraging:
         averaging = super()._begin(device)
@@ -74,10 +75,11 @@ class _ImplicitState(HookState):
 
 
 class DefaultHook:
-    """The communication hook that PYCOLL_CODEC installs.
+    """The DDP communication hook that PYCOLL_CODEC installs.
 
-    Its set-up is collective, and so waits for the first bucket: a forward pass may run on a single rank. connections:
-    those of the script's other models, by process group and kind of device.
+    Its set-up is collective, so it is put off until the first bucket: a forward pass may run on a single rank.
+
+    connections: the Connections of the script's other models, by process group and device type.
     """
 
     def __init__(self, group: Any, option: Option, connections: MutableMapping[Any, Connection] | None = None) -> None:
@@ -86,47 +88,51 @@ class DefaultHook:
         self._connections = {} if connections is None else connections
         self.plain = PlainMean(group)
         self._state: HookState | None = None
-        self._search = copies.CopySearch([group], self._report) if copies.may_have_copies(group.size()) else None
-        self._searched: set[torch.Tensor] = set()  # A pass is over when one of these parameters comes again.
-        self._stays_plain = False
-        self._passes, self._sent = 0, np.zeros(2)
+        self._copy_search = copies.CopySearch([group], self._report) if copies.may_have_copies(group.size()) else None
+        # A pass is over when one of these parameters comes again.
+        self._parameters_seen_in_pass: set[torch.Tensor] = set()
+        self._stays_uncompressed = False
+        self._passes, self._wire_bytes = 0, np.zeros(2)
 
     def __call__(self, bucket: Any) -> Any:
-        if self._state is None and not self._stays_plain:
+        if self._state is None and not self._stays_uncompressed:
             self._set_up(bucket)
         if self._state is None:
-            return self._start_plain(bucket)
+            return self._start_uncompressed(bucket)
         if self._passes < _COUNTED_PASSES[-1] and bucket.index() == 0:
-            self._count_bytes(self._state)
+            self._check_other_traffic(self._state)
         return self.plain.rescaled(self._state._start, bucket)
 
     def _set_up(self, bucket: Any) -> None:
-        """Creates the hook's state, or decides to leave the gradients uncompressed on a single host. Collective.
+        """Creates the HookState, or leaves the gradients uncompressed if all ranks are on one host. Collective.
 
-        It does neither while the CopySearch for replicated layers still needs uncompressed passes.
+        The decision is put off while CopySearch, which needs uncompressed passes, is still looking for copies of the
+        model's layers on ranks outside the group.
         """
         device = bucket.buffer().device
         is_on_one_host = not spans_hosts(self._group, device)
-        if self._search:
-            if is_capturing(device) or (self._searched and self._searched.isdisjoint(bucket.parameters())):
+        if self._copy_search:
+            if is_capturing(device) or (
+                self._parameters_seen_in_pass and self._parameters_seen_in_pass.isdisjoint(bucket.parameters())
+            ):
                 return
-            self._searched.clear()
-            if self._search.begin_pass(device):
+            self._parameters_seen_in_pass.clear()
+            if self._copy_search.begin_pass(device):
                 return
-            self._search = None
-        self._stays_plain = is_on_one_host
-        if self._stays_plain:
-            self._report(f"stays as it is, since {_ONE_HOST}")
+            self._copy_search = None
+        self._stays_uncompressed = is_on_one_host
+        if self._stays_uncompressed:
+            self._report(f"stays as it is, since {_ONE_HOST_REASON}")
         else:
             self._state = self._make_state(device)
 
-    def _start_plain(self, bucket: Any) -> Any:
+    def _start_uncompressed(self, bucket: Any) -> Any:
         future = bucket_future(self.plain.start(bucket.buffer()))
-        if self._search and not is_capturing(bucket.buffer().device):
-            self._searched.update(parameters := bucket.parameters())
-            if self._search.is_comparing:
+        if self._copy_search and not is_capturing(bucket.buffer().device):
+            self._parameters_seen_in_pass.update(parameters := bucket.parameters())
+            if self._copy_search.is_comparing:
                 for parameter, gradient in zip(parameters, gradients_in(future.wait(), parameters), strict=True):
-                    self._search.publish(parameter, gradient)
+                    self._copy_search.publish(parameter, gradient)
         return future
 
     def _make_state(self, device: torch.device) -> HookState:
@@ -142,14 +148,17 @@ class DefaultHook:
             auto.add_model()
         return state
 
-    def _count_bytes(self, state: HookState) -> None:
-        """Warns if the script's other collectives send more than the gradients. Only pycoll's groups count those."""
+    def _check_other_traffic(self, state: HookState) -> None:
+        """Counts a compressed pass, and warns if the script's other collectives send more bytes than the hook.
+
+        It can warn only if the process group is pycoll's, since other backends do not count bytes.
+        """
         self._passes = 0 if state._reducer.is_idle else self._passes + 1
         if self._passes not in _COUNTED_PASSES or not isinstance(self._group, ProcessGroup) or not state.communicator:
             return
-        before, counters = self._sent, (state._connection, self._group.communicator)
-        self._sent = np.array([each.stats()["wire_bytes"] for each in counters])
-        gradients, others = self._sent - before
+        before, counters = self._wire_bytes, (state._connection, self._group.communicator)
+        self._wire_bytes = np.array([each.stats()["wire_bytes"] for each in counters])
+        gradients, others = self._wire_bytes - before
         if self._passes == _COUNTED_PASSES[-1] and others > gradients > 0:
             argument = "forward_sync_buffers" if release_of(torch.__version__) >= (2, 13) else "broadcast_buffers"
             self._option.say_of_dense_bytes(
@@ -160,16 +169,19 @@ class DefaultHook:
 
 
 def known_obstacle(group: Any) -> str:
-    """Returns why a model needs no hook, as far as that is known without communicating, or ""."""
+    """Returns why a DDP model on this group needs no compression hook, or "". It does not communicate.
+
+    "" means only that no reason is known yet.
+    """
     is_known = is_known_on_one_host(group) and not copies.may_have_copies(group.size())
-    return _ONE_HOST * is_known
+    return _ONE_HOST_REASON * is_known
 
 
 def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, may_measure: bool) -> float | None:
-    """Returns the bucket size in MiB, or None to keep DDP's default.
+    """Returns DDP's bucket size in MiB under PYCOLL_CODEC, or None to keep DDP's default.
 
-    With the default, a model that gets no codec has bitwise the same results as without pycoll. The call is collective
-    if `may_measure` is set.
+    With the default size, a model that stays uncompressed has bitwise the same results as without pycoll. The call is
+    collective if `may_measure` is set.
     """
     if not all(parameter.is_cpu for parameter in trained):
         return None  # A GPU's backward pass is too quick for the Python of many buckets.
@@ -180,7 +192,7 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
         return None
     model_bytes = sum(parameter.nbytes for parameter in trained)
     if option.codec != "auto":
-        return _bytes_for(option.codec, model_bytes) / MIB
+        return _bucket_bytes_for_codec(option.codec, model_bytes) / MIB
     # Until a codec is chosen, the script's own backend carries the buckets, so its latency and its rate count.
     channel = GroupChannel(group, cpu)
     latency = latency_of(channel)
@@ -200,19 +212,22 @@ def bucket_mib(group: Any, option: Option, trained: Sequence[torch.Tensor], *, m
     return bucket_bytes(model_bytes, least_bytes(speed)) / MIB
 
 
-def _bytes_for(name: str, model_bytes: int) -> int:
+def _bucket_bytes_for_codec(name: str, model_bytes: int) -> int:
     codec = None
     with suppress(InvalidArgument):  # The first bucket reports it.
         codec = parse(name)
     if codec and codec.is_sparse:
-        return _SPARSE_BYTES
+        return _SPARSE_BUCKET_BYTES
     return min(
         bucket_bytes(model_bytes) * (_LOW_RANK_FACTOR if codec and codec.has_encoded_factors else 1), DEFAULT_BYTES
     )
 
 
 def broadcast_state(group: Any, tensors: Sequence[torch.Tensor], send: Send) -> None:
-    """Broadcasts weights or buffers by `send`, skipping between hosts those that are equal already. Collective."""
+    """Broadcasts a model's weights or buffers by calling `send`. Collective.
+
+    If the group spans hosts, tensors that are already equal on all ranks may be skipped.
+    """
     device = tensors[0].device
     if device.type not in ("cpu", "cuda") or is_capturing(device) or not spans_hosts(group, device):
         send(list(tensors))

@@ -1,4 +1,4 @@
-"""Averages the DDP hook's buckets when the process group itself, such as NCCL's, carries the payloads."""
+"""Averages the DDP hook's buckets when the process group itself, such as an NCCL group, sends the encoded gradients."""
 
 from typing import Any, cast
 
@@ -71,9 +71,10 @@ class GroupAveraging(HookAveraging):
         return Enqueued(buffer, self._connection.side_streams)
 
     def _make_view(self, parameters: list[torch.Tensor]) -> View:
-        """Returns a new view for these parameters' residual. Collective.
+        """Returns a new View of the error-feedback store for these parameters' residual. Collective.
 
-        On machines of several ranks, a quantizer's residual has only the elements that this rank encodes.
+        With a quantizing codec and several ranks per host, the residual covers only the elements that this rank
+        encodes.
         """
         compression, store = self._reducer.compression, self._reducer.store
         if not (compression and self._is_in_place):

@@ -1,4 +1,7 @@
-"""The uncompressed average that DDP computes without a hook. Once a hook is registered, the hook must divide."""
+"""The uncompressed gradient average that DDP computes without a hook.
+
+Once a hook is registered, DDP no longer divides by the number of ranks, so the hook must.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,9 +23,9 @@ class PlainMean:
         return dist.all_reduce(buffer.mul_(1 / self._divisor()), group=self.group, async_op=True)
 
     def rescaled(self, hook: Callable[[Any], Any], bucket: Any) -> Any:
-        """Runs a hook, and returns its future, rescaled to the mean over the ranks that DDP's join() counts as active.
+        """Returns hook(bucket)'s future, rescaled to the mean over the ranks that DDP's join() counts as active.
 
-        The hook must either call start(), which needs no rescaling, or divide by the number of all ranks.
+        The hook must either call self.start(), whose result needs no rescaling, or divide by the group's full size.
         """
         self._has_divided = False
         future = hook(bucket)

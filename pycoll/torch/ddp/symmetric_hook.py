@@ -17,7 +17,9 @@ from ..staging import can_reach
 
 
 class SharedBuckets:
-    """The state of allreduce_hook, one for each DDP model: which of its buckets are in symmetric memory.
+    """The state of allreduce_hook, one per DDP model. It tracks the buckets that were moved to symmetric memory.
+
+    Symmetric memory is allocated collectively, and the ranks of a node access it in place.
 
     process_group: DDP's group, with the pycoll backend; the default group if none is given.
     """
@@ -25,7 +27,7 @@ class SharedBuckets:
     def __init__(self, process_group: Any = None) -> None:
         self._process_group = process_group
         # By DDP's bucket number. They are kept, so that no other bucket gets their address.
-        self._places: dict[int, torch.Tensor] = {}
+        self._symmetric_buffers: dict[int, torch.Tensor] = {}
 
     @property
     def _group(self) -> ProcessGroup:
@@ -34,25 +36,26 @@ class SharedBuckets:
             raise InvalidArgument(f"SharedBuckets: the process group is {group}, wanted one over pycoll")
         return group
 
-    def _move(self, index: int, buffer: torch.Tensor) -> None:
+    def _move_to_symmetric_memory(self, index: int, buffer: torch.Tensor) -> None:
         """Moves a bucket into symmetric memory: once, and again when DDP has rebuilt its buckets.
 
-        Allocation is collective, so it happens only when a bucket's length changes, as it then does on all ranks. The
-        address alone may change on a single rank, which has run out of batches in DDP's join() and sends new zeros.
+        Allocation is collective, so it happens only when a bucket's length or dtype changes, which all ranks see alike.
+        A new address is not enough: it may change on a single rank, which has run out of batches under DDP's join() and
+        sends newly allocated zeros.
         """
-        place = self._places.get(index)
+        place = self._symmetric_buffers.get(index)
         if place is not None and place.data_ptr() == buffer.data_ptr():
             return
         if place is None or place.numel() != buffer.numel() or place.dtype != buffer.dtype:
             place = self._group.communicator.empty(buffer.numel(), buffer.dtype, device=buffer.device)
         if place.untyped_storage().nbytes() == buffer.untyped_storage().nbytes():
             _swap_memory(buffer, place)
-        self._places[index] = buffer
+        self._symmetric_buffers[index] = buffer
 
     def _start(self, bucket: dist.GradBucket) -> Any:
         buffer = bucket.buffer()
         if can_reach(buffer) and buffer.layout is torch.strided and hasattr(torch.UntypedStorage, "_swap_data_ptr_"):
-            self._move(bucket.index(), buffer)
+            self._move_to_symmetric_memory(bucket.index(), buffer)
         opts = c10d.AllreduceOptions()
         opts.reduceOp = dist.ReduceOp.AVG
         return self._group.allreduce([buffer], opts).get_future().then(lambda future: future.value()[0])

@@ -16,17 +16,20 @@ from .buffers import Packing
 
 
 class AutoReductions:
-    """The reduce-scatters, or the all-reduces, of all parameter groups on one mesh, which share a codec choice.
+    """Lets codec="auto" choose one codec for all reduce-scatters, or all HSDP all-reduces, on a device mesh.
 
-    comm: the communicator of the reductions. across: the communicator along the mesh's other dimension. Construction is
-    collective over `across`.
+    Construction is collective over `across`.
+
+    comm: the communicator that runs the reductions.
+    across: the communicator along the mesh's other dimension, if it has one.
+    scatters: True for reduce-scatters, False for HSDP's all-reduces.
     """
 
     def __init__(
         self, compression: Compression, comm: Communicator, across: Communicator | None, *, scatters: bool
     ) -> None:
         self.compression = compression
-        self._comm, self._across, self._scatters = comm, across, scatters
+        self._comm, self._other_dimension_comm, self._is_reduce_scatter = comm, across, scatters
         self._is_networked = bool(across and across.allreduce(np.array([int(is_networked(comm))]), "max")[0])
 
     @contextmanager
@@ -35,14 +38,14 @@ class AutoReductions:
     ) -> Iterator[None]:
         """Times a parameter group's reduction, after letting codec="auto" change its choice.
 
-        is_partial: no all-reduce between replicas follows. Replicas may run different numbers of such passes, so the
-        choice never changes in one of them.
+        is_partial: this pass skips HSDP's all-reduce between replicas. Replicas may run different numbers of such
+            passes, so a mesh with replicas never changes its codec in one.
         """
-        elements = packing.lossy_width * (self._comm.size if self._scatters else 1) if packing else 0
+        elements = packing.lossy_width * (self._comm.size if self._is_reduce_scatter else 1) if packing else 0
         dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.
-        splits = bool(self._scatters and packing and packing.exact)
+        splits = bool(self._is_reduce_scatter and packing and packing.exact)
         contents = Contents(like.new_empty(0, dtype=dtype), elements, splits)
-        if decides := not (is_partial and self._across):
+        if decides := not (is_partial and self._other_dimension_comm):
             reducer.adapt(self._describe)
             reducer.choose_first([contents], self._describe)
         note_end = reducer.note_bucket(contents, 0 if decides else None)
@@ -50,4 +53,9 @@ class AutoReductions:
         note_end()
 
     def _describe(self, work: Workload) -> Workload:
-        return work._replace(blocks=True, scatters=self._scatters, across=self._across, is_networked=self._is_networked)
+        return work._replace(
+            blocks=True,
+            scatters=self._is_reduce_scatter,
+            across=self._other_dimension_comm,
+            is_networked=self._is_networked,
+        )

@@ -1,4 +1,7 @@
-"""The all-gather and the reduce-scatter of one of FSDP2's parameter groups, as torch's AllGather and ReduceScatter."""
+"""Compressed all-gather and reduce-scatter for an FSDP2 parameter group.
+
+They implement torch's interfaces for custom collectives, AllGather and ReduceScatter.
+"""
 
 import math
 from collections.abc import Callable, Container, Sequence
@@ -20,7 +23,7 @@ from .residuals import Residuals
 
 
 class Link:
-    """A communicator between the ranks of a process group, and buffers for each direction."""
+    """A communicator over a process group's ranks, with one buffer pool for weights and one for gradients."""
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm
@@ -32,35 +35,40 @@ class Link:
 class Passes:
     """Counts a parameter group's reduce-scatters. Codecs use the count as their step, for random seeds and schedules.
 
-    The all-gathers of a forward and its backward pass see the same count, and so give the same weights.
+    The all-gathers of a forward and its backward pass see the same count, and so round the weights identically.
     """
 
     count: int = 0
 
 
 class AllGather:
-    """Gathers weights. group: torch's FSDPParamGroup. after_forward: the link of reshard_after_forward=NUMBER."""
+    """FSDP2's custom all-gather of one parameter group's weights, which are encoded if `compression` is given.
+
+    group: torch's FSDPParamGroup.
+    link: the Link over the ranks that shard the parameters.
+    after_forward: the Link over the smaller group of ranks that reshard_after_forward=NUMBER uses, if any.
+    """
 
     def __init__(
         self, group: Any, compression: Compression | None, passes: Passes, link: Link, after_forward: Link | None
     ) -> None:
         self._group, self._compression, self._passes = group, compression, passes
-        self._link, self._after_forward = link, after_forward
+        self._link, self._post_forward_link = link, after_forward
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return self._current().weights.take(math.prod(size), dtype, device).view(*size)
+        return self._current_link().weights.take(math.prod(size), dtype, device).view(*size)
 
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: Any, async_op: bool = False
     ) -> dist.Work | None:
-        link, compression, packing = self._current(), self._compression, self._packing(input_tensor)
+        link, compression, packing = self._current_link(), self._compression, self._packing(input_tensor)
         comm: Any = link.comm
         async_op = async_op or (output_tensor.is_cuda and self._needs_thread(link))
         if compression is None or packing is None:
             link.weights.reserve(output_tensor.nbytes, output_tensor.device)
             work = comm.allgather(input_tensor, output_tensor, wait=not async_op)
-            return _Gathering([work], lambda: None) if async_op else None
-        lossy, exact = _rows(packing, link, link.weights, output_tensor)
+            return _AllGatherWork([work], lambda: None) if async_op else None
+        lossy, exact = _allocate_rows(packing, link, link.weights, output_tensor)
         packing.pack(input_tensor, lossy[comm.rank], exact[comm.rank])
         step = self._passes.count
         encoding = {"codec": compression.codec, "step": step, "intra_node": compression.intra_node}
@@ -75,20 +83,23 @@ class AllGather:
                     tensor.record_stream(torch.cuda.current_stream(tensor.device))
 
         if async_op:
-            return _Gathering(works, unpack)
+            return _AllGatherWork(works, unpack)
         unpack()
         return None
 
     def _needs_thread(self, link: Link) -> bool:
-        """Returns whether the all-gather must run on a host thread.
+        """Returns whether an all-gather of CUDA tensors must run asynchronously, on a host thread.
 
-        Between machines it must, since a prefetch cannot simply be enqueued on a stream. The exception is a mesh of
-        several dimensions, where ranks could launch the all-gather and the other collectives in different orders.
+        It must if it spans machines, since a prefetch then cannot simply be enqueued on a stream. But it does not on a
+        mesh of several dimensions, where ranks could then launch the all-gather and the other collectives in different
+        orders.
         """
         return link.spans_machines and all(p.sharded_param.device_mesh.ndim == 1 for p in self._group.fsdp_params)
 
-    def _current(self) -> Link:
-        return self._after_forward if self._after_forward and self._group.is_sharded_post_forward else self._link
+    def _current_link(self) -> Link:
+        return (
+            self._post_forward_link if self._post_forward_link and self._group.is_sharded_post_forward else self._link
+        )
 
     def _packing(self, row: torch.Tensor) -> Packing | None:
         """Returns the packing of the weights, or None if nothing is to be encoded."""
@@ -101,7 +112,7 @@ class AllGather:
         return packing if packing.lossy and packing.width == row.numel() else None
 
 
-class _Gathering(dist.Work):
+class _AllGatherWork(dist.Work):
     """The Work of all-gathers in flight, whose wait() unpacks their results into FSDP's buffer."""
 
     def __init__(self, works: Sequence[Any], unpack: Callable[[], None]) -> None:
@@ -117,7 +128,10 @@ class _Gathering(dist.Work):
 
 
 class ReduceScatter:
-    """Reduces gradients. group: torch's FSDPParamGroup."""
+    """FSDP2's custom reduce-scatter of one parameter group's gradients, which are encoded if `compression` is given.
+
+    group: torch's FSDPParamGroup.
+    """
 
     auto: AutoReductions | None = None
     plain: Any = None  # If it is set, this reduce-scatter of torch's handles whatever gets no codec.
@@ -132,13 +146,13 @@ class ReduceScatter:
             link,
             residuals,
         )
-        self._has_input = False
+        self._has_allocated_input = False
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         # The input comes first. The output becomes the gradients, and would keep a buffer until they are cleared.
-        if self._has_input:
+        if self._has_allocated_input:
             return torch.empty(*size, dtype=dtype, device=device)
-        self._has_input = True
+        self._has_allocated_input = True
         return self._link.gradients.take(math.prod(size), dtype, device).view(*size)
 
     def __call__(
@@ -146,7 +160,7 @@ class ReduceScatter:
     ) -> None:
         packing = gradient_packing(self._group, self._compression, output_tensor)
         step = self._passes.count
-        self._has_input, self._passes.count = False, step + 1
+        self._has_allocated_input, self._passes.count = False, step + 1
         reducer, is_partial = self._residuals.reducer, not self._group.all_reduce_grads
         with self.auto.timing(reducer, packing, input_tensor, is_partial=is_partial) if self.auto else nullcontext():
             packing = None if reducer.is_idle else packing
@@ -166,7 +180,7 @@ class ReduceScatter:
             link.comm.reduce_scatter(input_tensor, output_tensor, **operator)
             return
         comm, rank = link.comm, link.comm.rank
-        lossy, exact = _rows(packing, link, link.gradients, input_tensor)
+        lossy, exact = _allocate_rows(packing, link, link.gradients, input_tensor)
         packing.pack(input_tensor.view(comm.size, -1), lossy, exact)
         self._residuals.reduce(packing, lossy, operator, step, out=lossy[rank])
         if packing.exact:
@@ -186,15 +200,15 @@ def gradient_packing(group: Any, compression: Compression | None, row: torch.Ten
 
 
 def _drift_prone_parameters(group: Any, compression: Compression) -> Container[Any]:
-    """Returns the parameters that tensor parallelism replicates, if its ranks could round them differently.
+    """Returns the parameters that tensor parallelism replicates, if the codec could round their copies differently.
 
     That can happen with codec="auto", where each mesh chooses its own codec, and with error feedback, where a residual
-    also depends on the neighbouring gradients in the buffer.
+    also depends on the neighbouring gradients in the buffer. Such parameters' gradients are sent uncompressed.
     """
     return group._pycoll_copied if compression.feedback or isinstance(compression.codec, AutoCodec) else ()
 
 
-def _rows(
+def _allocate_rows(
     packing: Packing, link: Link, buffers: SymmetricBuffers, like: torch.Tensor
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Allocates the arrays for the compressed and the uncompressed data, with a row for each rank. Collective."""

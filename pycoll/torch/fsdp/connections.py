@@ -15,20 +15,23 @@ from .collectives import Link
 
 
 class Connections:
-    """Creates each communicator at its first use, which is collective.
+    """The communicators for an FSDP2 model's process groups. Each is created, collectively, at its first use.
 
-    Under PYCOLL_CODEC, all models of a mesh share one.
+    Under PYCOLL_CODEC, all models on the same meshes share one Connections object.
     """
 
     def __init__(self, timeout: float, *, replaces_gloo: bool) -> None:
         self._timeout, self._replaces_gloo = timeout, replaces_gloo
         self.links: dict[Any, Link] = {}  # by process group
-        self._duplicates: dict[Link, Communicator] = {}
+        self._duplicate_comms: dict[Link, Communicator] = {}
         # By their key in a state dict, and their mesh.
-        self._autos: dict[tuple[str, Link, Link | None], AutoReductions] = {}
+        self._auto_reductions: dict[tuple[str, Link, Link | None], AutoReductions] = {}
 
     def link(self, group: Any) -> Link | None:
-        """Connects the ranks of a process group. The result is None unless there are several."""
+        """Returns the Link over a process group's ranks, or None if `group` is None or has one rank.
+
+        The first call for a group is collective.
+        """
         if group is None or group.size() == 1:
             return None
         if group not in self.links:
@@ -42,29 +45,33 @@ class Connections:
 
     def duplicate(self, replicas: Link) -> Communicator:
         """Returns a second communicator between the replicas, for the uncompressed gradients."""
-        if replicas not in self._duplicates:
-            self._duplicates[replicas] = replicas.comm.dup()
-        return self._duplicates[replicas]
+        if replicas not in self._duplicate_comms:
+            self._duplicate_comms[replicas] = replicas.comm.dup()
+        return self._duplicate_comms[replicas]
 
     def for_mesh(
         self, key: str, compression: Compression | None, link: Link | None, across: Link | None
     ) -> tuple[AutoReductions | None, Compression | None]:
-        """Returns the AutoReductions, if any, and the compression for `link`.
+        """Returns the AutoReductions (None unless codec="auto") and the Compression for the reductions over `link`.
 
-        Under "auto", each mesh makes a choice of its own.
+        With codec="auto", each mesh gets its own copy of the codec, and so makes its own choice. Both results are None
+        if `link` is None.
+
+        key: the choice's key in a state dict: "auto" for reduce-scatters, "replica_auto" for HSDP's all-reduces.
+        across: the Link along the mesh's other dimension, if any.
         """
         if not (compression and link and isinstance(compression.codec, AutoCodec)):
             return None, compression if link else None
-        if (key, link, across) not in self._autos:
+        if (key, link, across) not in self._auto_reductions:
             own, other = replace(compression, codec=compression.codec.fresh()), across.comm if across else None
-            self._autos[key, link, across] = AutoReductions(own, link.comm, other, scatters=key == "auto")
-        auto = self._autos[key, link, across]
+            self._auto_reductions[key, link, across] = AutoReductions(own, link.comm, other, scatters=key == "auto")
+        auto = self._auto_reductions[key, link, across]
         return auto, auto.compression
 
     def auto_codecs(self) -> list[tuple[str, AutoCodec]]:
-        """Returns each "auto" codec with its key in a state dict."""
-        codecs = [(key, each.compression.codec) for (key, *_), each in self._autos.items()]
+        """Returns (key in a state dict, AutoCodec) for each mesh's codec="auto"."""
+        codecs = [(key, each.compression.codec) for (key, *_), each in self._auto_reductions.items()]
         return [(key, codec) for key, codec in codecs if isinstance(codec, AutoCodec)]
 
     def communicators(self) -> list[Communicator]:
-        return [*self._duplicates.values(), *(link.comm for link in self.links.values())]
+        return [*self._duplicate_comms.values(), *(link.comm for link in self.links.values())]

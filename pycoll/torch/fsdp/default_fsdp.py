@@ -1,4 +1,4 @@
-"""Applies PYCOLL_CODEC to a model of FSDP2: it compresses the gradients between hosts, and nothing else."""
+"""Applies PYCOLL_CODEC to an FSDP2 model. Only gradients that cross hosts are compressed, and weights never are."""
 
 import functools
 import math
@@ -24,12 +24,15 @@ from .connections import Connections
 from .state import FSDPState, groups_of, process_groups_of
 
 Shared = MutableMapping[Any, Connections]  # These are the connections of the script's models, by their meshes.
-_Default: Any = _fsdp_collectives.DefaultReduceScatter
-_REPLACED = "stays as it is, since the script has replaced its collectives"
+_DefaultReduceScatter: Any = _fsdp_collectives.DefaultReduceScatter
+_REPLACED_MESSAGE = "stays as it is, since the script has replaced its collectives"
 
 
-class _Replaceable(_Default):
-    """Wraps pycoll's reduce-scatter in torch's default class, the only one that FSDP's setters will replace."""
+class _ReplaceableReduceScatter(_DefaultReduceScatter):
+    """Wraps pycoll's reduce-scatter in a subclass of torch's default one, so that a script can still replace it.
+
+    FSDP2's setters replace only an instance of that default class.
+    """
 
     def __init__(self, scatter: ReduceScatter) -> None:
         self._scatter = scatter
@@ -52,16 +55,17 @@ class _ImplicitState(FSDPState):
         return self._shared or Connections(timeout, replaces_gloo=True)
 
     def _replace_collectives(self, module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
-        scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, _Replaceable(scatter)
+        scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, _ReplaceableReduceScatter(scatter)
 
     def _attach(self, parts: Iterable[Any]) -> None:
-        """Does nothing: a snapshot must omit this state, which does not exist yet when the snapshot is restored."""
+        """Does nothing, so that snapshots omit this state: it would not exist yet when a snapshot is restored."""
 
 
 class Setup:
     """Installs compression on a root FSDP module under PYCOLL_CODEC.
 
-    It does so before the first pass, or once a CopySearch has shown that no other ranks replicate the module's layers.
+    It does so before the first backward pass. If other ranks might hold copies of the module's layers, as under tensor
+    parallelism, it waits until a CopySearch has shown that they do not.
     """
 
     def __init__(self, model: torch.nn.Module, option: Option, shared: Shared) -> None:
@@ -70,23 +74,25 @@ class Setup:
         self._search: copies.CopySearch | None = None
         self._handles: list[Any] = []
         self._report = _reporter(option, _meshes_of(self._groups))
-        self._compressed_groups: list[Any] | None = (
-            None  # Once it is set up, these groups have got pycoll's reduce-scatter.
-        )
+        # Once it is set up, these groups have got pycoll's reduce-scatter.
+        self._compressed_groups: list[Any] | None = None
 
     def begin_pass(self) -> None:
-        """Tries to install compression before a pass. Collective over the model's meshes, until set-up has finished."""
+        """Tries to install compression before a backward pass.
+
+        Until the set-up has finished, the call is collective over the model's meshes.
+        """
         if self._compressed_groups is None:
             self._set_up()
         elif not all(map(_is_compressed, self._compressed_groups)):
-            self._report(_REPLACED)
+            self._report(_REPLACED_MESSAGE)
 
     def _set_up(self) -> None:
         meshes, device = _meshes_of(self._groups), self._groups[0].device
-        ranks = max(math.prod(group.size() for group in _dimensions([mesh])) for mesh in meshes)
+        ranks = max(math.prod(group.size() for group in _multi_rank_groups([mesh])) for mesh in meshes)
         if self._search is None and copies.may_have_copies(ranks):
-            self._search = copies.CopySearch(_dimensions(meshes), self._report)
-            for group in _dimensions(meshes):
+            self._search = copies.CopySearch(_multi_rank_groups(meshes), self._report)
+            for group in _multi_rank_groups(meshes):
                 spans_hosts(group, device)  # It names a rank that lacks the option.
         remove_hooks(self._handles)
         if (search := self._search) and is_capturing(device):
@@ -107,9 +113,9 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
     """Compresses the model's gradients between hosts, or logs why it does not. Collective over the model's meshes."""
     groups, shared = [group for _, group in groups_of(model)], {} if shared is None else shared
     meshes, device = _meshes_of(groups), groups[0].device
-    report, dimensions = _reporter(option, meshes), _dimensions(meshes)
+    report, dimensions = _reporter(option, meshes), _multi_rank_groups(meshes)
     if any(hasattr(each, "_pycoll_state") or _has_own_reduce_scatter(each) for each in groups):
-        return report(_REPLACED)
+        return report(_REPLACED_MESSAGE)
     spans = [[group is not None and spans_hosts(group, device) for group in mesh] for mesh in meshes]
     connections = shared.get(key := (*meshes, device.type))
     # Ranks collect a dead model, and with it its connections, at different times.
@@ -145,21 +151,27 @@ def compress(model: torch.nn.Module, option: Option, shared: Shared | None = Non
 
 
 def _reporter(option: Option, meshes: list[tuple[Any, ...]]) -> Callable[[str], None]:
-    return functools.partial(option.say_of_model, "FSDP2", _dimensions(meshes))
+    return functools.partial(option.say_of_model, "FSDP2", _multi_rank_groups(meshes))
 
 
 def _meshes_of(groups: list[Any]) -> list[tuple[Any, ...]]:
-    """Returns the distinct pairs of process groups over shards and over replicas, of which either may be None."""
+    """Returns the distinct (shard process group, replica process group) pairs of these FSDPParamGroups.
+
+    Either process group of a pair may be None.
+    """
     return list(dict.fromkeys(tuple(process_groups_of(each)[::2]) for each in groups))
 
 
-def _dimensions(meshes: list[tuple[Any, ...]]) -> list[Any]:
-    """Returns the meshes' process groups of several ranks. A collective over each in turn reaches the whole model."""
+def _multi_rank_groups(meshes: list[tuple[Any, ...]]) -> list[Any]:
+    """Returns the meshes' process groups that have more than one rank.
+
+    Running a collective on each in turn reaches every rank that holds a part or a replica of the model.
+    """
     return [group for mesh in meshes for group in mesh if group is not None and group.size() > 1]
 
 
 def _is_compressed(group: Any) -> bool:
-    return isinstance(group._reduce_scatter_comm, _Replaceable)
+    return isinstance(group._reduce_scatter_comm, _ReplaceableReduceScatter)
 
 
 def _has_own_reduce_scatter(group: Any) -> bool:

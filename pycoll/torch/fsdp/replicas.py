@@ -17,15 +17,15 @@ from .residuals import Residuals
 
 
 def replicas_of(group: Any) -> Any:
-    """Returns the process group of the ranks that hold the same shards of an FSDPParamGroup, or None without any."""
+    """Returns the process group of the ranks with the same shards of an FSDPParamGroup, or None without HSDP."""
     found = getattr(group.mesh_info, "replicate_process_group", None)
     return found.process_group if isinstance(found, AllReduce) else found
 
 
 def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
-    """Installs the all-reduce as a proxy of the process group, since FSDP2 has no setter for it.
+    """Makes an FSDPParamGroup use `all_reduce` between its HSDP replicas. None restores torch's own all-reduce.
 
-    None restores the original.
+    FSDP2 has no setter for this collective, so `all_reduce` takes the place of the replicas' process group.
     """
     if (original := replicas_of(group)) is not None:
         group.mesh_info = copy.copy(group.mesh_info)  # Parameter groups may share one.
@@ -33,10 +33,11 @@ def set_all_reduce(group: Any, all_reduce: AllReduce | None) -> None:
 
 
 class AllReduce:
-    """A proxy of the replicas' process group. group: torch's FSDPParamGroup.
+    """A proxy for the process group of HSDP's replicas, whose allreduce() compresses the gradient shards.
 
-    exact_comm: sends the uncompressed gradients concurrently with the encoded ones, so that the link's latency is paid
-    once.
+    group: torch's FSDPParamGroup.
+    exact_comm: a second communicator, which sends the uncompressed gradients concurrently with the encoded ones, so
+        that the network's latency is paid once.
     """
 
     auto: AutoReductions | None = None
@@ -56,9 +57,9 @@ class AllReduce:
         self._packing: Packing | None = None
 
     def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
-        """Averages the gradient shards for dist.all_reduce.
+        """Reduces the gradient shards over the replicas, in place. FSDP2 calls it through dist.all_reduce.
 
-        All replicas decode the same payloads, and so get the same bits.
+        All replicas decode the same encoded data, and so get bitwise equal results.
         """
         (shards,) = tensors
         self._passes.count += self.counts_passes

@@ -16,10 +16,13 @@ from .buffers import Packing, Span
 
 
 class Residuals:
-    """Runs a parameter group's reductions with error feedback, and keeps the residuals in the layout that each needs.
+    """Runs an FSDP2 parameter group's reduce-scatters, or its HSDP all-reduces, with error feedback.
 
-    Under a GradScaler the residuals stay scaled. names: the name of each of torch's FSDPParams, which are the keys of
-    the residuals. comm: None if this collective does not exist.
+    It keeps the residuals, and rearranges them whenever the set of parameters in FSDP2's buffer changes. Under a
+    GradScaler they stay multiplied by the loss scale.
+
+    names: maps each of torch's FSDPParams to its name. The names are the keys of the residuals.
+    comm: the reduction's communicator, or None if the parameter group has no such reduction.
     """
 
     def __init__(self, compression: Compression | None, names: Mapping[Any, str], comm: Communicator | None) -> None:
@@ -83,7 +86,11 @@ class Residuals:
         return view
 
     def load(self, saved: Mapping[str, torch.Tensor], scale: float, feedback: Mapping[str, Any]) -> None:
-        """Loads this group's residuals from those of the whole model, which are multiplied by `scale`."""
+        """Loads this parameter group's residuals from `saved`, which has the whole model's residuals by name.
+
+        scale: the loss scale that the values in `saved` already include.
+        feedback: the Reducer's saved state dict.
+        """
         self.store.clear()
         self.reducer.load_state_dict(feedback)
         own = (name for name in self._names.values() if name in saved)
@@ -92,7 +99,7 @@ class Residuals:
 
 
 class _ShardLayout:
-    """A layout with a row for each rank, which has that rank's shard of each parameter.
+    """The layout of a reduce-scatter's residual: one row per rank, with that rank's shard of each parameter.
 
     Shards are padded to be equally long.
     """
@@ -108,7 +115,10 @@ class _ShardLayout:
         return torch_zeros(self._shape, dtype, self._device)
 
     def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
-        """Returns a copy in host memory, so that parameters without a gradient take none on the device."""
+        """Returns the whole residual of the parameter named `key`, without padding.
+
+        It is a copy in host memory, so that the residuals of parameters without a gradient take no device memory.
+        """
         span = self._spans[key]
         shape, dim = span.parameter._orig_size, span.parameter.fsdp_placement.dim
         shards = [row.view(span.parameter.padded_sharded_param_size) for row in array[:, span.packed]]
@@ -122,7 +132,7 @@ class _ShardLayout:
 
 
 class _OwnShardLayout(_ShardLayout):
-    """A layout with only this rank's row. Shards are read and written with their padding."""
+    """The layout of an HSDP all-reduce's residual: only this rank's shards, read and written with their padding."""
 
     def read(self, array: torch.Tensor, key: str) -> torch.Tensor:
         span = self._spans[key]
@@ -133,7 +143,10 @@ class _OwnShardLayout(_ShardLayout):
 
 
 def _clear_padding(rows: torch.Tensor, count: int) -> None:
-    """Zeroes the padding after a parameter's `count` elements. No checkpoint has it, so it must affect no step."""
+    """Zeroes the padding after a parameter's `count` elements in its residual.
+
+    Checkpoints do not store the padding, so it must not influence later steps.
+    """
     full, rest = divmod(count, rows.shape[1])
     if full < len(rows):
         rows[full, rest:] = 0

@@ -16,11 +16,14 @@ def shard_of(parameter: Any) -> list[int]:
 
 
 def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ranks: int) -> list[dict[str, Any]]:
-    """Returns the states that were saved by ranks of this model, and not of another pipeline stage.
+    """Returns the saved states that come from ranks of this model, and not from another pipeline stage.
 
-    Another stage may have the same parameter names. members: the model's ranks. A rank inherits the states of the saved
-    ranks that are congruent to it modulo `ranks`. So after a change of the world size, those states are known to belong
-    to this model only if ranks are assigned to the models round-robin.
+    Another stage may have the same parameter names. After a change of the world size, saved rank r passes its state to
+    rank r % `ranks`. That is known to be a rank of the same stage only if ranks are assigned to the stages round-robin.
+    If no state qualifies, the result is one state without residuals.
+
+    members: the global ranks that hold this model.
+    ranks: the current world size.
     """
     if len(members) in (0, ranks):
         return states
@@ -43,10 +46,14 @@ def of_own_model(states: list[dict[str, Any]], members: set[int], rank: int, ran
 def with_own_shards(
     state: dict[str, Any], rank: int, named: Mapping[str, Any], whole: Collection[str], sharded: Collection[str]
 ) -> dict[str, Any]:
-    """Returns a saved state whose "shard_residuals" all belong to this rank's shards. Those of other shards are added
-    to its "residuals", from where the next reduce-scatter takes them to their new owners.
+    """Returns a copy of a saved state whose "shard_residuals" (of HSDP's all-reduce) all match this rank's shards.
 
-    named: the model's FSDPParams. whole, sharded: the names that have a residual of each kind.
+    Residuals of other shards are added to the entry "residuals" (of the reduce-scatter), so that the next
+    reduce-scatter takes them to their new owners. Those that fit neither entry are dropped with a warning.
+
+    named: the model's FSDPParams by name.
+    whole: the names of the parameters that have a residual in the reduce-scatter.
+    sharded: the names of the parameters that have a residual in HSDP's all-reduce.
     """
     entries = entries_of(state, rank)
     saved = entries.part("shard_residuals")

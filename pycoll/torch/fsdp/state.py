@@ -40,7 +40,7 @@ from .replicas import AllReduce, replicas_of, set_all_reduce
 from .residuals import Residuals
 from .saved_shards import of_own_model, shard_of, with_own_shards
 
-_CALLER, _SAME = "compress_fsdp", "same"
+_CALLER, _SAME_AS_CODEC = "compress_fsdp", "same"
 
 
 @dataclass
@@ -66,7 +66,7 @@ class FSDPState(ModelFeedback):
         codec: Any,
         weight_codec: Any,
         timeout: float,
-        replica_codec: Any = _SAME,
+        replica_codec: Any = _SAME_AS_CODEC,
         *,
         caller: str = _CALLER,
     ) -> None:
@@ -74,10 +74,12 @@ class FSDPState(ModelFeedback):
         self._rank, self._ranks = dist.get_rank(), dist.get_world_size()
         self._connections = connections = self._connect(check_number(_CALLER, "timeout", timeout, above=0))
         self._caller = caller
-        follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME
+        follows_codec = isinstance(replica_codec, str) and replica_codec == _SAME_AS_CODEC
         links = [[connections.link(each) for each in process_groups_of(group)] for _, group in found]
         try:
-            compression, weights, between = self._agree(codec, weight_codec, codec if follows_codec else replica_codec)
+            compression, weights, between = self._agree_on_codecs(
+                codec, weight_codec, codec if follows_codec else replica_codec
+            )
         except Error:
             self.close()
             raise
@@ -120,9 +122,9 @@ class FSDPState(ModelFeedback):
         journal().systems.add(self)
 
     def stats(self) -> dict[str, Any]:
-        """Returns this rank's ``comm.stats``, summed over all replaced collectives.
+        """Returns this rank's counts of operations, bytes and failures, summed over the model's pycoll communicators.
 
-        ``"buckets"`` has the ``residual_norm`` of each parameter group, with error feedback.
+        ``"buckets"`` has the ``residual_norm`` of each FSDP parameter group that uses error feedback.
         """
         counts = [comm.stats() for comm in self._connections.communicators()]
         names = ("operations", "wire_bytes", "saved_bytes", "failures")
@@ -157,8 +159,10 @@ class FSDPState(ModelFeedback):
         return full_state(state, every)
 
     def load_state_dict(self, states: dict[str, Any] | Sequence[dict[str, Any]]) -> None:
-        """Loads this rank's state, a full one, or the states of all former ranks, which may have been more or fewer.
-        The mean of the residuals over ranks stays as it was."""
+        """Loads this rank's state dict, a full_state_dict(), or the state dicts of all ranks of the saved run.
+
+        The saved run may have had more or fewer ranks. The residuals' mean over the ranks is preserved.
+        """
         rank, ranks = self._rank, self._ranks
         named = {name: parameter for group in self._groups for parameter, name in group.names.items()}
         whole = {name for group in self._groups for name in group.residuals.names_with_feedback()}
@@ -195,8 +199,8 @@ class FSDPState(ModelFeedback):
             module.set_custom_all_gather(gather)
             module.set_custom_reduce_scatter(scatter)
 
-    def _agree(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
-        """Returns the compressions that the arguments name, after checking that the mesh's ranks agree. Collective."""
+    def _agree_on_codecs(self, codec: Any, weight_codec: Any, replica_codec: Any) -> list[Compression | None]:
+        """Returns each argument's Compression or None, after checking that the mesh's ranks agree. Collective."""
         given = "codec", "weight_codec", "replica_codec"
 
         def parse_codecs() -> list[Compression | None]:
@@ -223,16 +227,17 @@ class FSDPState(ModelFeedback):
 
 
 def process_groups_of(group: Any) -> list[Any]:
-    """Returns an FSDPParamGroup's process groups over its shards, its post-forward shards and its replicas.
+    """Returns an FSDPParamGroup's three process groups, each of which may be None.
 
-    Each may be None.
+    They are the group that shards the parameters, the one that shards them after the forward pass
+    (reshard_after_forward), and the group of HSDP's replicas.
     """
     meshes = group.mesh_info, group.post_forward_mesh_info
     return [*(getattr(mesh, "shard_process_group", None) for mesh in meshes), replicas_of(group)]
 
 
 def groups_of(model: Any) -> list[tuple[Any, Any]]:
-    """Returns each of torch's FSDPParamGroups in the model, with a module that has it."""
+    """Returns (module, FSDPParamGroup) for each parameter group in the model. Raises InvalidArgument if none."""
     modules = model.modules() if isinstance(model, torch.nn.Module) else ()
     found = {}
     for module in modules:
@@ -254,7 +259,10 @@ def _name_of(parameter: Any, modules: dict[torch.nn.Module, str]) -> str:
 
 
 def _read_passes_and_scales(saved: Entries, name: str) -> tuple[int, float, float]:
-    """Returns the passes of this parameter's group, and the loss scales of its two kinds of residuals."""
+    """Returns the saved pass count and two loss scales of the FSDP parameter group that has the parameter `name`.
+
+    The first scale is that of the reduce-scatter's residuals, and the second that of the HSDP all-reduce's residuals.
+    """
     steps, scales, shard_scales = map(saved.part, ("steps", "scales", "shard_scales"))
     count = steps.whole(name) if name in steps.state else saved.whole("step")
     scale = scales.positive(name) if name in scales.state else 1.0
@@ -266,7 +274,7 @@ def compress_fsdp(
     codec: Codec | Compression | str | None = "int4",
     weight_codec: Codec | Compression | str | None = "int8",
     *,
-    replica_codec: Codec | Compression | str | None = _SAME,
+    replica_codec: Codec | Compression | str | None = _SAME_AS_CODEC,
     timeout: float = 300.0,
 ) -> FSDPState:
     """Compresses the reduce-scatters, all-gathers and HSDP all-reduces of all FSDP2 modules in `model`. Call it after

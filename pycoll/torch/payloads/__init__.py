@@ -1,1 +1,1 @@
-"""Compressed averages whose payloads travel by a process group of another backend, such as NCCL."""
+"""Compressed averaging that sends the encoded bytes (payloads) through another backend's group, such as NCCL."""

@@ -1,8 +1,8 @@
-"""The memory that a slice's exchanges send from and receive into.
+"""Reusable send and receive buffers for the compressed all-reduce of a slice of a gradient bucket.
 
 torch records NCCL's stream on every buffer of a message, and its allocator does not hand such memory out again until
-the GPU has caught up. The host runs far ahead of that, so temporary buffers would add up to the size of the model.
-These are reused at once instead. That is safe on one stream, which waits for each exchange.
+the GPU has caught up. The host runs far ahead of the GPU, so temporary buffers would add up to the size of the model.
+The buffers here are reused at once instead. That is safe as long as one stream uses them and waits for each transfer.
 """
 
 from collections.abc import Hashable, Iterator
@@ -12,7 +12,7 @@ import torch
 
 
 class Buffers:
-    """One buffer for each purpose, which grows to the largest request."""
+    """A set of reusable buffers, one for each `purpose` key. Each grows to the largest size requested."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -29,19 +29,19 @@ class Buffers:
 
 
 class BufferPool:
-    """A pool with as many sets of buffers as slices have been in flight at once."""
+    """A pool of Buffers objects. Each bucket slice in flight borrows one, and the pool grows on demand."""
 
     def __init__(self) -> None:
         self._free: dict[torch.device, list[Buffers]] = {}
         self._shared: dict[torch.device, Buffers] = {}
 
     def shared(self, device: torch.device) -> Buffers:
-        """Returns the buffers that all slices share, for exchanges that end before another slice continues."""
+        """Returns the scratch Buffers that all slices share, for transfers that end before another slice runs."""
         return self._shared.setdefault(device, Buffers(device))
 
     @contextmanager
     def borrow(self, device: torch.device) -> Iterator[Buffers]:
-        """Lends a set of buffers. After an error it is not reused, since an exchange may still write to it."""
+        """Lends a Buffers object. After an error it is not reused, since a transfer may still write to it."""
         free = self._free.setdefault(device, [])
         buffers = free.pop() if free else Buffers(device)
         yield buffers

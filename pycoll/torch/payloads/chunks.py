@@ -1,4 +1,4 @@
-"""Assigns each chunk of a bucket to an owner, and on each host to a rank that sends the host's sum of it."""
+"""Divides a bucket into chunks for a hierarchical all-reduce, and decides which ranks sum each chunk."""
 
 from collections.abc import Sequence
 from fractions import Fraction
@@ -8,11 +8,13 @@ _ALIGNMENT_ELEMENTS = 256  # Long chunks begin at multiples of so many elements,
 
 
 class Chunks:
-    """Divides an array into one chunk per rank, its *owner*, whose rank identifies the chunk.
+    """Divides an array of `count` elements into one chunk per rank. A chunk is identified by that rank, its *owner*.
 
     On each host, one rank is the chunk's *agent*: it receives the host's sum of that chunk. On the owner's host, the
-    agent is the owner. Chunks are ordered so that those of any agent are consecutive, even if hosts have different
-    numbers of ranks. hosts: each rank's host.
+    agent is the owner. Chunks are ordered so that each agent's chunks are consecutive, even if hosts have different
+    numbers of ranks.
+
+    hosts: each rank's host.
     """
 
     def __init__(self, hosts: Sequence[object], count: int) -> None:
@@ -22,10 +24,10 @@ class Chunks:
         self.hosts = list(members.values())
         self.neighbours = [members[host] for host in hosts]
         # A chunk lies as far along the bucket as its owner does among the ranks of its host.
-        self._places = {
+        self._relative_positions = {
             rank: Fraction(2 * place + 1, 2 * len(ranks)) for ranks in self.hosts for place, rank in enumerate(ranks)
         }
-        order = sorted(self._places, key=lambda rank: (self._places[rank], rank))
+        order = sorted(self._relative_positions, key=lambda rank: (self._relative_positions[rank], rank))
         unit = _ALIGNMENT_ELEMENTS if count >= 64 * _ALIGNMENT_ELEMENTS * len(order) else 1
         base, more = divmod(count // unit, len(order))
         counts = [unit * (base + (position < more)) for position in range(len(order))]
@@ -34,16 +36,19 @@ class Chunks:
         self.begins = dict(zip(order, accumulate(counts, initial=0), strict=False))
 
     def agent(self, owner: int, host: list[int]) -> int:
-        return host[int(self._places[owner] * len(host))]
+        return host[int(self._relative_positions[owner] * len(host))]
 
     def of_agents(self, host: list[int]) -> dict[int, list[int]]:
-        """Returns, for each rank of this host, the owners of the chunks that it is the agent for, in rank order."""
+        """Maps each rank in `host`, a list of one host's ranks, to the chunks that it sums for that host.
+
+        Chunks are given by the ranks that own them, in ascending order.
+        """
         owners: dict[int, list[int]] = {rank: [] for rank in host}
         for owner in range(len(self.counts)):
             owners[self.agent(owner, host)].append(owner)
         return owners
 
     def span(self, owners: list[int]) -> slice:
-        """Returns the elements of one agent's chunks."""
+        """Returns the slice of the array that the chunks of these `owners` cover. The chunks must be consecutive."""
         begin = min(self.begins[owner] for owner in owners)
         return slice(begin, begin + sum(self.counts[owner] for owner in owners))

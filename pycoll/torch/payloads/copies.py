@@ -1,11 +1,12 @@
 """Finds out whether ranks outside a model's data-parallel group train copies of its layers.
 
-Under tensor parallelism they do, and the copies stay equal only because each group computes the same average. A codec
-would round them differently in each group. Scripts often arrange that by hand, so only the gradients show it.
+Under tensor parallelism they do, and the copies stay equal only because each data-parallel group computes the same
+average gradient. A codec would round that gradient differently in each group. Scripts often set up tensor parallelism
+by hand, so only the gradients reveal the copies.
 
-The groups have no common collective that pycoll could extend, and other ranks may train nothing. So each group leaves
-digests of its first averages in torch's store, and reads them one pass later. Groups that compute together have
-synchronized by then.
+The groups have no common collective that pycoll could extend, and other ranks may train nothing. So each group writes
+digests of its first averaged gradients to torch's store, and checks one pass later whether another group has written
+the same digests. Groups that compute together have synchronized by then.
 
 Independent models that start from one seed on the same data look like copies too, until their training differs. So
 layers that have matched are compared again, at growing intervals.
@@ -21,7 +22,7 @@ from torch.distributed import distributed_c10d as c10d
 from ...training.state.equal_tensors import digest_of
 from .link import on_any_rank
 
-_HAS_COPIES = (
+_HAS_COPIES_MESSAGE = (
     "stays as it is while other ranks have exact copies of its layers, as under tensor parallelism, since a codec "
     "would let those drift apart"
 )
@@ -34,47 +35,54 @@ def may_have_copies(ranks: int) -> bool:
 
 
 class CopySearch:
-    """Searches for copies of a model's layers on other ranks.
+    """Searches for copies of a model's layers on ranks outside its data-parallel groups, by comparing gradient digests.
 
-    groups: those of the model's data-parallel dimensions. Only the first rank of all of them uses the store.
+    groups: the process groups of the model's data-parallel dimensions. Only the process that is rank 0 in all of them
+        uses the store.
     """
 
     def __init__(self, groups: Sequence[Any], report: Callable[[str], None]) -> None:
-        self._groups, self._is_first, self._report = groups, not any(group.rank() for group in groups), report
+        self._groups, self._is_first_rank, self._report = groups, not any(group.rank() for group in groups), report
         self._store = dist.PrefixStore("pycoll.copies", c10d._get_default_store())
         self._candidates: dict[torch.Tensor, list[str]] = {}  # These may have copies, and have published these keys.
-        self._passes = self._matches = self._next_comparison = 0
+        self._passes = self._match_count = self._next_comparison = 0
         self._has_gradients = self._has_overflowed = False  # These describe the pass that is being compared.
         #: Whether the gradients of this pass are to be published.
         self.is_comparing = False
 
     def begin_pass(self, device: torch.device) -> bool:
-        """Returns False once it is certain that no layer has a copy. Collective over the groups."""
+        """Advances the search at the start of a backward pass. Collective over the data-parallel groups.
+
+        Returns False once it is certain that no layer has a copy on other ranks.
+        """
         if self.is_comparing and not self._compare(device):
             return False
         self._passes += 1
         self.is_comparing = self._passes >= self._next_comparison
-        if self.is_comparing and self._matches:
+        if self.is_comparing and self._match_count:
             for parameter in self._candidates:
-                self._append(parameter, _local(parameter))
+                self._publish_digest(parameter, _local_tensor(parameter))
         return True
 
     def publish(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Publishes the digest of a parameter's averaged gradient."""
         self._has_gradients = True
-        if not (self._is_first and self.is_comparing) or (self._matches and parameter not in self._candidates):
+        if not (self._is_first_rank and self.is_comparing) or (self._match_count and parameter not in self._candidates):
             return
-        if not (flat := _local(gradient).flatten()).isfinite().all():
+        if not (flat := _local_tensor(gradient).flatten()).isfinite().all():
             self._has_overflowed = True
         elif (flat != flat[:1]).any():  # Unrelated layers may have the same constant gradient.
-            self._append(parameter, flat)
+            self._publish_digest(parameter, flat)
 
-    def _append(self, parameter: torch.Tensor, values: torch.Tensor) -> None:
+    def _publish_digest(self, parameter: torch.Tensor, values: torch.Tensor) -> None:
         self._candidates.setdefault(parameter, []).append(key := f"{digest_of(values):x}")
         self._store.append(key, f"{dist.get_rank()} ")
 
     def _compare(self, device: torch.device) -> bool:
-        """Keeps the candidates whose keys another group has published too. Returns whether the search continues."""
+        """Keeps as candidates only the parameters whose digests another group has published too. Collective.
+
+        Returns whether the search must continue.
+        """
         keys = [key for own in self._candidates.values() for key in own]
         publishers = self._store.multi_get(keys) if keys else []
         shared = {key for key, ranks in zip(keys, publishers, strict=True) if len(set(ranks.split())) > 1}
@@ -84,12 +92,12 @@ class CopySearch:
         has_copies, has_gradients, has_overflowed = on_any_rank(facts, self._groups, device)
         if not has_copies:
             # The first passes under a GradScaler show nothing, nor does that in which a pipeline infers its shapes.
-            return (has_overflowed or not has_gradients) and not self._matches
-        self._matches, self._next_comparison = self._matches + 1, int(self._passes * _INTERVAL_GROWTH)
-        if self._matches == 2:  # Most independent models differ after their first step.
-            self._report(_HAS_COPIES)
+            return (has_overflowed or not has_gradients) and not self._match_count
+        self._match_count, self._next_comparison = self._match_count + 1, int(self._passes * _INTERVAL_GROWTH)
+        if self._match_count == 2:  # Most independent models differ after their first step.
+            self._report(_HAS_COPIES_MESSAGE)
         return True
 
 
-def _local(tensor: Any) -> torch.Tensor:
+def _local_tensor(tensor: Any) -> torch.Tensor:
     return tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor

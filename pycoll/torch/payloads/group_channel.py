@@ -1,6 +1,6 @@
-"""Compressed means by a process group of any backend, such as NCCL, whose collectives carry payloads as bytes.
+"""Compressed averaging through a process group of any backend, such as NCCL, which sends the encoded data as bytes.
 
-Payloads are made, and read, where the gradients are: on a GPU nothing but payloads leaves it.
+Gradients are encoded and decoded on their own device, so only encoded data leaves a GPU.
 """
 
 import time
@@ -29,9 +29,10 @@ class GroupChannel:
 
     It reuses its buffers at once, so all its compressed calls must be on one stream.
 
-    device: the one that numbers and objects are sent from. hosts: each rank's host; by default all differ.
-    sized_for: the codec with the largest payloads, if several codecs alternate on the same residuals. Slices decide
-    which elements a rank encodes, so they must not change with the codec.
+    device: the device from which NumPy arrays and Python objects are sent.
+    hosts: each rank's host; by default each rank counts as a host of its own.
+    sized_for: the codec with the largest output, if several codecs alternate on the same residuals. Buckets are always
+        sliced for this codec, since the slicing decides which elements a rank encodes and keeps residuals for.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class GroupChannel:
         step: int = 0,
         intra_node: bool = False,
     ) -> Any:
-        """Averages a tensor or a list of them, as a communicator does. For NumPy arrays it supports "max" too."""
+        """Averages a tensor or a list of tensors, like Communicator.allreduce. NumPy arrays also support op="max"."""
         if isinstance(x, np.ndarray):
             numbers = torch.from_numpy(x).to(self._device)
             dist.all_reduce(numbers, _OPS[op], self._group)
@@ -96,7 +97,7 @@ class GroupChannel:
     def slices_for(
         self, count: int, like: torch.Tensor, codec: Codec, *, intra_node: bool, widens_residual: bool
     ) -> Slices:
-        """Returns the Slices in which a quantizer averages `count` elements. It does not communicate."""
+        """Returns the cached Slices that average `count` elements with a quantizing codec. It does not communicate."""
         key = count, like.dtype, None if self._sized_for else codec, intra_node, widens_residual
         if key not in self._slices:
             hosts, widest = () if intra_node else self._node_of, self._sized_for or codec
@@ -106,7 +107,12 @@ class GroupChannel:
         return self._slices[key]
 
     def _average_sparse(self, whole: torch.Tensor, codec: Codec, kept: torch.Tensor | None, step: int) -> None:
-        """Averages by all-gathering the sparse payloads, since sums of them would be longer."""
+        """Averages `whole` in place with a sparse codec, by all-gathering every rank's encoded elements.
+
+        Encoded partial sums would be longer, since ranks may select different elements.
+
+        kept: the error-feedback residual, if any.
+        """
         with in_float32(whole) as x, in_float32(kept) as residual:
             most = most_bytes(codec, len(x))
             own = x.new_empty(most + -most % 16, dtype=torch.uint8)
@@ -144,8 +150,10 @@ class GroupChannel:
         self._pool.clear()
 
     def _on_own_device(self) -> AbstractContextManager[Any]:
-        """Makes this channel's GPU current: NCCL sends objects from that, and it is GPU 0 unless a script selects
-        one."""
+        """Returns a context that makes this channel's GPU the current device.
+
+        NCCL sends Python objects from the current device, which is GPU 0 unless the script has selected another.
+        """
         return torch.cuda.device(self._device) if self._device.type == "cuda" else nullcontext()
 
     def _await_devices(self) -> None:

@@ -1,4 +1,4 @@
-"""Checks whether all ranks of a model can encode on their GPUs."""
+"""Checks whether all ranks of a model have pycoll's CUDA kernels, which they need to encode gradients on their GPUs."""
 
 from collections.abc import Iterable
 
@@ -12,7 +12,10 @@ from ..staging import can_reach
 
 
 def why_no_kernels(device: torch.device, channels: Iterable[Channel]) -> str:
-    """Returns why a rank lacks kernels and the remedy, or "". For a GPU, collective over each channel in turn."""
+    """Returns a message that names a rank without pycoll's CUDA kernels and the remedy, or "" if no rank lacks them.
+
+    For a CUDA device, it is collective over each channel in turn. For any other device it returns "" at once.
+    """
     if device.type != "cuda":
         return ""
     lacking = np.array([-1 if can_reach(torch.empty(0, device=device)) else dist.get_rank()])

@@ -1,4 +1,4 @@
-"""Queries that the ranks of a process group answer together, by that group's own collectives."""
+"""Queries about a torch process group of any backend, such as whether it spans hosts. Some are collective."""
 
 import hashlib
 import weakref
@@ -23,7 +23,7 @@ _spans_hosts: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
 def spans_hosts(group: Any, device: torch.device) -> bool:
     """Returns whether the group's ranks are on several hosts. The first call for a group is collective."""
     if group not in _spans_hosts and group.size() > 1:
-        _await_option(group)
+        _await_codec_on_all_ranks(group)
         host = int.from_bytes(hashlib.sha256(bootstrap.node_key().encode()).digest()[:7], "big")
         _spans_hosts[group] = bool(GroupChannel(group, device).allreduce(np.array([host, -host]), "max").sum())
     return _spans_hosts.get(group, False)
@@ -40,18 +40,21 @@ def is_capturing(device: torch.device) -> bool:
 
 
 def on_any_rank(facts: Sequence[bool], groups: Iterable[Any], device: torch.device) -> list[bool]:
-    """Returns which facts hold on some rank of a mesh, whose dimensions have these groups. Collective."""
+    """Returns the logical OR of each of `facts` over all ranks of a mesh. Collective.
+
+    groups: this rank's process group along each dimension of the mesh.
+    """
     found = np.array(facts, np.int64)
     for group in groups:
         found = GroupChannel(group, device).allreduce(found, "max")
     return list(map(bool, found))
 
 
-def _await_option(group: Any) -> None:
-    """Waits in the store until all ranks show that they have PYCOLL_CODEC.
+def _await_codec_on_all_ranks(group: Any) -> None:
+    """Waits until all ranks of the group have confirmed, through the store, that they run with PYCOLL_CODEC.
 
-    A rank without it would make a different collective call than this rank's next one, and Gloo aborts on such a
-    mismatch.
+    A rank without the variable would make a different collective call than this rank's next one, and Gloo aborts on
+    such a mismatch. This function raises Timeout instead.
     """
     if group not in c10d._world.pg_map:  # Only a group that torch has registered has a store.
         return
@@ -69,9 +72,9 @@ def _await_option(group: Any) -> None:
 
 
 def timeout_of(group: Any) -> float:
-    """Returns the group's timeout in seconds.
+    """Returns the process group's timeout in seconds, for pycoll's own communicators to use too.
 
-    Scripts rely on it, for example while one rank evaluates and the others wait in a backward pass.
+    Scripts rely on that timeout, for example while one rank evaluates and the other ranks wait in a backward pass.
     """
     for kind in "cpu", "cuda":
         with suppress(AttributeError, RuntimeError):

@@ -1,4 +1,4 @@
-"""The compressed all-reduce of one slice between two ranks, which exchange their whole payloads."""
+"""The compressed all-reduce of one bucket slice between two ranks, which send each other their whole encoded slice."""
 
 from typing import Any
 
@@ -11,10 +11,10 @@ from .two_shots import Encoding
 
 
 def takes_one_shot(codec: Codec, ranks: int) -> bool:
-    """Returns whether the ranks exchange whole payloads, by the same rule as a communicator.
+    """Returns whether to use the one-shot all-reduce, in which the ranks send each other their whole encoded slice.
 
-    With two ranks, that sends no more bytes than a two-shot all-reduce. It also avoids encoding the sum, to which a
-    coarse code would add much error.
+    pycoll's communicator decides the same way. With two ranks, it sends no more bytes than a two-shot all-reduce
+    (reduce-scatter, then all-gather). It also avoids encoding the sum, to which a coarse codec would add much error.
     """
     return ranks == 2 and isinstance(codec, Elias)
 
@@ -22,7 +22,7 @@ def takes_one_shot(codec: Codec, ranks: int) -> bool:
 def average_pair(
     group: Any, encoding: Encoding, x: torch.Tensor, residual: torch.Tensor | None, buffers: Buffers
 ) -> Steps:
-    """Averages `x` in place. Collective."""
+    """A generator that averages `x` in place between two ranks, and yields during the transfer. Collective."""
     payloads, core, step, index, rule = encoding
     rank, length = group.rank(), payloads.bytes(core, len(x))
     wires, peer = buffers.take("received", 2 * length), 1 - rank

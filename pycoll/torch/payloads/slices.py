@@ -1,7 +1,8 @@
-"""Averages with a quantizer by a process group's own collectives, in slices that bound the payloads' memory.
+"""Averages a bucket with a quantizing codec through a torch process group, in slices that bound the buffer memory.
 
-One slice is encoded while another is sent. A slice takes two collectives, one with Elias on two ranks, or four with
-several GPUs per machine. Sums are divided before they are rounded, so float16 overflows no sooner than in plain DDP.
+One slice is encoded while another is sent. A slice takes two collectives; one with the Elias codec on two ranks; or
+four with several GPUs per machine. Sums are divided before they are rounded, so float16 overflows no sooner than in
+plain DDP.
 """
 
 from collections import Counter
@@ -25,10 +26,12 @@ _BUFFER_BYTES, _SLICE_ELEMENTS = 60_000_000, 64 << 20
 
 
 class Slices:
-    """Averages arrays of `count` elements with a quantizer, slice by slice.
+    """Averages arrays of `count` elements with a quantizing codec, slice by slice.
 
-    hosts: each rank's host, or empty if each rank encodes its own gradients. codec: the codec whose payloads the slices
-    are sized for. like: a tensor with the arrays' type and device.
+    hosts: each rank's host, if a host's ranks sum their gradients before encoding; empty if each encodes its own.
+    codec: the codec whose encoded size determines the slices' length.
+    like: a tensor with the arrays' dtype and device.
+    widens_residual: the residual has 16 bits per element, and so needs a float32 copy during encoding.
     """
 
     def __init__(
@@ -45,7 +48,7 @@ class Slices:
         ranks, self._group, self._pool = group.size(), group, pool
         self.has_levels = 1 < len(set(hosts)) < ranks
         hosts = hosts if self.has_levels else range(ranks)
-        most = min(int(_BUFFER_BYTES / _buffer_bytes(hosts, codec, like, widens_residual)), _SLICE_ELEMENTS)
+        most = min(int(_BUFFER_BYTES / _buffer_bytes_per_element(hosts, codec, like, widens_residual)), _SLICE_ELEMENTS)
         # Slices are about equally long, and all but the last consist of whole blocks of any codec.
         length = -(-count // -(-count // most))
         length += -length % (4096 * ranks)
@@ -55,14 +58,16 @@ class Slices:
         #: The elements of each slice that this rank encodes.
         self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
         ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
-        self._packed = list(starmap(slice, pairwise(ends)))  # The spans' positions in a residual that holds only them.
+        self._packed_spans = list(
+            starmap(slice, pairwise(ends))
+        )  # The spans' positions in a residual that holds only them.
 
     def average(
         self, codec: Codec, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
     ) -> None:
-        """Averages `whole` in place, on the current stream.
+        """Averages `whole` in place, on the current stream. Collective.
 
-        Collective. residual: as long as `whole`, or only as `spans` together.
+        residual: the error-feedback residual. It covers either all of `whole`, or only `self.spans`, concatenated.
         """
         payloads, scratch = _core.Payloads(whole), self._pool.shared(whole.device)
         widens = whole.dtype != torch.float32 and not payloads.takes_halves(codec.core)
@@ -81,17 +86,17 @@ class Slices:
                 if widens:
                     whole[part].copy_(x)
 
-        places = self.spans if residual is None or len(residual) == len(whole) else self._packed
+        places = self.spans if residual is None or len(residual) == len(whole) else self._packed_spans
         run_in_pairs(steps(*each, place) for each, place in zip(self._slices, places, strict=True))
 
     def collect(self, residual: torch.Tensor, layout: FlatLayout, earlier: Mapping[Any, torch.Tensor]) -> None:
-        """Fills `residual`, which covers `spans`, with the sum of the earlier residuals on this host. Collective.
+        """Fills `residual`, which covers `self.spans`, with the earlier residuals summed over this host. Collective.
 
-        earlier: this rank's earlier residuals, by parameter. They may cover other elements than `spans`, if they come
-        from other buckets or from another job.
+        earlier: this rank's earlier residuals, by parameter. They may cover other elements than `self.spans`, if they
+            come from other buckets or from another job.
         """
         payloads, buffers = _core.Payloads(residual), Buffers(residual.device)  # The pool is another stream's.
-        for (part, shots), place in zip(self._slices, self._packed, strict=True):
+        for (part, shots), place in zip(self._slices, self._packed_spans, strict=True):
             own, in_slice = buffers.take("own", part.stop - part.start, torch.float32), PartialLayout(layout, [part])
             own.zero_()
             for parameter, values in earlier.items():
@@ -100,8 +105,10 @@ class Slices:
                 shots.sum_in_host(payloads, sums, own, 1, buffers)
 
 
-def _buffer_bytes(hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, widens_residual: bool) -> float:
-    """Returns the bytes that two slices in flight take for each element of one."""
+def _buffer_bytes_per_element(
+    hosts: Sequence[Hashable], codec: Codec, like: torch.Tensor, widens_residual: bool
+) -> float:
+    """Returns how many bytes of buffers are needed per element of a slice's length, with two slices in flight."""
     payload, is_half = most_bytes(codec, 1 << 20) / (1 << 20), like.itemsize == 2
     widens = is_half and not _core.Payloads(like).takes_halves(codec.core)
     sizes = Counter(hosts).values()

@@ -1,7 +1,7 @@
-"""Asynchronous exchanges by a process group of any backend.
+"""Asynchronous all-gathers and all-to-alls through a torch process group of any backend.
 
-NCCL runs them on the stream of the group's other calls, and a wait makes only the current stream wait. Two groups'
-calls may run at once, which is safe as long as all ranks start them in one order.
+NCCL runs them on the same stream as the group's other calls, and waiting for one blocks only the current stream, not
+the host. Two groups' calls may run at once, which is safe as long as all ranks start them in the same order.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,21 +33,21 @@ def all_to_all(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Count
 
 
 def exchange(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
-    """Starts an all-to-all in which most parts are empty. Collective.
+    """Starts an all-to-all in which most pairs of ranks send each other nothing. Collective.
 
     A small group uses a real all-to-all, since each point-to-point message costs the host about as much as a whole
-    collective. A large group uses a batch of such messages, since an all-to-all makes NCCL connect all pairs of ranks,
-    even those whose parts are empty.
+    collective. A large group uses a batch of point-to-point messages, since an all-to-all makes NCCL connect all pairs
+    of ranks, even those with nothing to send.
     """
-    return (all_to_all if group.size() <= _MOST_CONNECTED else _batch)(out, received, x, sent, group)
+    return (all_to_all if group.size() <= _MOST_CONNECTED else _all_to_all_by_messages)(out, received, x, sent, group)
 
 
 class Neighbours:
-    """The ranks of a group that are on this rank's host. Construction is collective over the group.
+    """Runs all-to-alls among the group's ranks on this rank's host. Construction is collective over the group.
 
-    They cannot use the group's all-to-all: NCCL sends its empty parts too, and so waits for every other host. They get
-    a subgroup, unless the job has ranks outside the group, which would not make one. In that case they use
-    point-to-point messages.
+    The whole group's all-to-all would wait for every other host, since NCCL sends empty parts too. So the host's ranks
+    get a subgroup. If the job has ranks outside the group, point-to-point messages are used instead, since every rank
+    of the job would have to create a subgroup.
     """
 
     def __init__(self, group: Any, ranks: Sequence[int]) -> None:
@@ -55,17 +55,20 @@ class Neighbours:
         self._subgroup = subgroup(group, ranks) if group.size() == dist.get_world_size() else None
 
     def exchange(self, out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts) -> None:
-        """Runs an all-to-all, which the current stream waits for. The counts are by the ranks of the whole group."""
+        """Runs an all-to-all among this host's ranks, which the current stream waits for.
+
+        received, sent: the number of elements from and for each peer, keyed by its rank in the whole group.
+        """
         if self._subgroup is None:
-            finish(_batch(out, received, x, sent, self._group))
+            finish(_all_to_all_by_messages(out, received, x, sent, self._group))
             return
         received, sent = ({self._ranks.index(rank): n for rank, n in each.items()} for each in (received, sent))
         finish(all_to_all(out, received, x, sent, self._subgroup))
 
 
-def _batch(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
-    """Starts an all-to-all as a batch of messages, without the empty parts."""
-    incoming, outgoing = _parts(out, received), _parts(x, sent)
+def _all_to_all_by_messages(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, group: Any) -> Steps:
+    """Starts an all-to-all as a batch of point-to-point messages, skipping empty ones."""
+    incoming, outgoing = _split_by_peer(out, received), _split_by_peer(x, sent)
     if group.rank() in outgoing:
         incoming.pop(group.rank()).copy_(outgoing.pop(group.rank()))
     messages = [
@@ -77,7 +80,7 @@ def _batch(out: torch.Tensor, received: Counts, x: torch.Tensor, sent: Counts, g
     return _wait_steps(dist.batch_isend_irecv(messages) if messages else [])
 
 
-def _parts(x: torch.Tensor, counts: Counts) -> dict[int, torch.Tensor]:
+def _split_by_peer(x: torch.Tensor, counts: Counts) -> dict[int, torch.Tensor]:
     return dict(zip(counts, x.split(list(counts.values())), strict=True)) if counts else {}
 
 
@@ -88,7 +91,7 @@ def _wait_steps(works: list[Any]) -> Steps:
 
 
 def run_in_pairs(tasks: Iterator[Steps]) -> None:
-    """Runs the tasks two at a time, so that the kernels of one overlap the other's exchange."""
+    """Interleaves the generators two at a time, so that the kernels of one overlap with the other's communication."""
     running: list[Steps] = []
     for task in tasks:
         if _advance(task):
@@ -106,5 +109,5 @@ def finish(steps: Steps) -> None:
 
 
 def _advance(steps: Steps) -> bool:
-    """Runs the next step, and returns False if there was none."""
+    """Runs the generator up to its next yield. Returns False if it has finished instead."""
     return next(steps, False) is None
