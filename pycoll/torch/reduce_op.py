@@ -23,9 +23,8 @@ NAMES = {
 }
 _TORCH_FUNCTIONS = {"sum": torch.add, "prod": torch.mul, "min": torch.minimum, "max": torch.maximum}
 _TORCH_FUNCTIONS |= {"and": torch.bitwise_and, "or": torch.bitwise_or, "xor": torch.bitwise_xor}
-_NAMES_BY_HASH = {
-    hash(ReduceOp(kind)): name for kind, name in NAMES.items()
-}  # The hash is the quickest way to the kind.
+# The hash is the quickest way to the kind.
+_NAMES_BY_HASH = {hash(ReduceOp(kind)): name for kind, name in NAMES.items()}
 
 
 def name_of(op: Any) -> Any:

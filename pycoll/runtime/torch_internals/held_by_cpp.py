@@ -100,9 +100,8 @@ def _stop_watching() -> None:
     """
     global _is_exiting
     _is_exiting = True
-    _watcher_locks.setdefault(os.getpid(), threading.Lock()).acquire(
-        timeout=_EXIT_WAIT_SECONDS
-    )  # No further thread starts.
+    # No further thread starts.
+    _watcher_locks.setdefault(os.getpid(), threading.Lock()).acquire(timeout=_EXIT_WAIT_SECONDS)
 
 
 def _release_if_unused(key: int) -> None:

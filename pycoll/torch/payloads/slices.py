@@ -58,9 +58,8 @@ class Slices:
         #: The elements of each slice that this rank encodes.
         self.spans = [slice(part.start + own.span.start, part.start + own.span.stop) for part, own in self._slices]
         ends = list(accumulate((span.stop - span.start for span in self.spans), initial=0))
-        self._packed_spans = list(
-            starmap(slice, pairwise(ends))
-        )  # The spans' positions in a residual that holds only them.
+        # The spans' positions in a residual that holds only them.
+        self._packed_spans = list(starmap(slice, pairwise(ends)))
 
     def average(
         self, codec: Codec, whole: torch.Tensor, residual: torch.Tensor | None, step: int, rule: tuple[float, float]
