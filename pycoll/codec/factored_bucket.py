@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from .. import _core
 from .matrices import cast, empty, is_on_host, library_of, matrix_in, pieces, put_product, zeros
 
-#: The rules by which the residual is kept. docs/internals/compression.md describes both.
+#: How the residual is updated: in direct calls, and by optimizers and hooks. See docs/internals/compression.md.
 FIRST_RULE, LATEST_RULE = 1, 2
 _SEED_MODULUS = 2**31 - 1
 
