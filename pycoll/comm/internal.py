@@ -50,13 +50,13 @@ def disable_default_compression(comm: Communicator) -> None:
     comm = getattr(comm, "current", comm)  # It may be a ContinuingCommunicator, or a mock.
     if isinstance(comm, Communicator) and comm._settings.lossless is None:
         comm._settings = replace(comm._settings, lossless="off")
-        if comm._traced.compression:
-            comm._traced.compression.set_mode("off")
+        if comm._traced_group.compression:
+            comm._traced_group.compression.set_mode("off")
 
 
 def use_in_background(comm: Communicator) -> None:
     """Marks the communicator as used by a background thread, so metrics do not count its waits as blocked time."""
-    comm._traced.hide_waits()
+    comm._traced_group.hide_waits()
 
 
 def site_of(comm: Communicator) -> list[int]:

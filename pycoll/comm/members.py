@@ -10,7 +10,7 @@ class ChangingMembers(_core.Communicator):
     """Provides shrink, grow and rejoin, which it delegates to the communicator's Lineage."""
 
     _lineage: Any  # A Lineage. Its methods take a whole communicator, of which this class is a part.
-    _traced: Any
+    _traced_group: Any
     _successor: Any = None  # The lineage's current communicator, once this one is replaced.
 
     @property
@@ -24,7 +24,7 @@ class ChangingMembers(_core.Communicator):
 
         Log and error messages name ranks by these numbers. Ranks that join get numbers never used before.
         """
-        return list(self._traced.members)
+        return list(self._traced_group.members)
 
     @property
     def dropped_messages(self) -> int:

@@ -29,10 +29,12 @@ class Traced(_core.Communicator):
     def _begin_trace(self, group: Group) -> None:
         members = [self.world_rank(rank) for rank in range(self.size)]
         compression = group.world.compression if group.world else None
-        self._traced = TracedGroup(self._trace, group.id, members, members[self.rank], self.transport, compression)
-        traced_groups[self] = self._traced
+        self._traced_group = TracedGroup(
+            self._trace, group.id, members, members[self.rank], self.transport, compression
+        )
+        traced_groups[self] = self._traced_group
         self._journal, self._observer = journal(), observer()
-        self._journal.add(self._traced, group.roster.job)
+        self._journal.add(self._traced_group, group.roster.job)
         if self._settings.trace.monitors:
             torch_hooks.install()
         if self._observer:
@@ -66,7 +68,7 @@ class Traced(_core.Communicator):
 
         At least 4000 events are kept (PYCOLL_EVENTS). Any thread may call this, even after close().
         """
-        report = self._traced.report()
+        report = self._traced_group.report()
         done, pending = (as_dicts(each, report.codecs, report.transport) for each in (report.events, report.under_way))
         spans = [span.as_dict(report.transport) for span in self._journal.spans() if span.group == report.id]
         return [*heapq.merge(done, spans, key=itemgetter("ended")), *pending]

@@ -69,7 +69,9 @@ class FinalModel:
             has_buffers = any(each.is_floating_point() for each in self._buffers.tensors().values())
             keeps_own = has_buffers and first.buffers is None and bool(first.working)
             edited = self._edited_parameters()
-            for batch in () if keeps_own else _batches(self._stale_pieces(call, ends, edited), self._named):
+            for batch in (
+                () if keeps_own else _group_pieces_by_size(self._stale_pieces(call, ends, edited), self._named)
+            ):
                 requests = {piece.server: Request(final=[]) for piece in batch}
                 for piece in batch:
                     requests[piece.server].final.append(piece.index)  # type: ignore[union-attr]
@@ -144,7 +146,7 @@ class FinalModel:
         return self._client.submit(lambda: self._client.ask(requests)).result()
 
 
-def _batches(pieces: Sequence[Piece], named: Sequence[Named]) -> Iterator[list[Piece]]:
+def _group_pieces_by_size(pieces: Sequence[Piece], named: Sequence[Named]) -> Iterator[list[Piece]]:
     batch: list[Piece] = []
     elements = 0
     for piece in pieces:

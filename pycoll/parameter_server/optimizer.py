@@ -85,9 +85,9 @@ class PSOptimizer(Ending, OptimizerWrapper):
         self._has_residuals = bool(settings.codec)  # Nothing else of the state differs from worker to worker.
         self._continues = settings.on_failure == "continue"
         self._takes_means = takes_means = settings.mode.averages and len(settings.workers) > 1
-        self._workers = None
+        self._worker_comm = None
         if self._has_residuals or (takes_means and not self._continues):
-            self._workers = comm.split(0 if self.is_worker else None)
+            self._worker_comm = comm.split(0 if self.is_worker else None)
         self._hooks = GradientHooks(self)
         weakref.finalize(self, self._hooks.remove)
         if takes_means and self.is_worker:
@@ -143,8 +143,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         if self._delay:
             gradients = {name: gradient.clone() for name, gradient in gradients.items()}
         pending = self.server.push_pull(gradients, wait=False)
-        if self._workers and self._takes_means and not self._continues:
-            self.server._buffers.statistics.post(self._workers)  # This overlaps with the push and the pull.
+        if self._worker_comm and self._takes_means and not self._continues:
+            self.server._buffers.statistics.post(self._worker_comm)  # This overlaps with the push and the pull.
         self._await_pull()  # This follows the push, which records the version behind its gradients.
         self._pending = pending
         if not self._delay:
@@ -157,7 +157,7 @@ class PSOptimizer(Ending, OptimizerWrapper):
         """Copies the first worker's buffers to all workers that step together, as DistributedOptimizer does."""
         self._steps += 1
         buffers, is_due = self.server._buffers, self._steps % INTERVAL == 0  # Training may change other buffers now.
-        if (workers := self._workers) and not self._continues:
+        if (workers := self._worker_comm) and not self._continues:
             if is_due:
                 buffers.note_mismatch()
             buffers.statistics.wait()
@@ -170,16 +170,16 @@ class PSOptimizer(Ending, OptimizerWrapper):
             )
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
-        if self._continues or not self._workers:
+        if self._continues or not self._worker_comm:
             raise InvalidArgument(
                 'PSOptimizer: in mode "sync" with on_failure="continue", workers cannot clip their mean gradient; use '
                 "DistributedOptimizer, or another mode"
             )
-        average_gradients(self._workers, parameters)
+        average_gradients(self._worker_comm, parameters)
 
     def _before_unscaling(self) -> None:
-        if self._workers and not self._continues:
-            share_overflow_(self._workers, [p.grad for _, p in self.server.named_parameters if p.grad is not None])
+        if self._worker_comm and not self._continues:
+            share_overflow_(self._worker_comm, [p.grad for _, p in self.server.named_parameters if p.grad is not None])
 
     def _is_synchronized(self) -> bool:
         return False
@@ -235,8 +235,8 @@ class PSOptimizer(Ending, OptimizerWrapper):
         """Returns the state_dict with all workers' residuals on the lowest-ranked worker; None on the others. All
         workers call it."""
         state = self.state_dict()
-        if self._workers and self._has_residuals:
-            return gather_states(self._workers, state, ["pycoll"], 0)
+        if self._worker_comm and self._has_residuals:
+            return gather_states(self._worker_comm, state, ["pycoll"], 0)
         return state if self._rank == self._first else None
 
     def load_state_dict(self, state_dict: Any) -> None:
@@ -319,15 +319,15 @@ class PSOptimizer(Ending, OptimizerWrapper):
         try:
             self.synchronize()
         finally:
-            if self._workers:
-                self._workers.close()
+            if self._worker_comm:
+                self._worker_comm.close()
             self.server.close(wait)
 
     def _fail(self, error: BaseException) -> None:
         self._hooks.remove()
-        if self._workers and not self._workers.closed:
-            announce(self._workers, error)  # Other workers may be waiting for this one's gradients.
-            self._workers.close()
+        if self._worker_comm and not self._worker_comm.closed:
+            announce(self._worker_comm, error)  # Other workers may be waiting for this one's gradients.
+            self._worker_comm.close()
         self.server._fail(error)
 
 

@@ -51,7 +51,11 @@ class CallOrder:
             return
         storage = _storage_of(tensor)
         for reference, targets in self.pending.copy().values():
-            if storage in targets and any(_share_memory(tensor, x) for x in targets[storage]) and (work := reference()):
+            if (
+                storage in targets
+                and any(_have_common_element(tensor, x) for x in targets[storage])
+                and (work := reference())
+            ):
                 with suppress(Error):
                     work._end()
 
@@ -70,7 +74,7 @@ def _has_address(tensor: torch.Tensor) -> bool:
     return tensor.layout is torch.strided and (tensor.is_cpu or tensor.is_cuda) and not is_wrapper
 
 
-def _share_memory(x: torch.Tensor, y: torch.Tensor) -> bool:
+def _have_common_element(x: torch.Tensor, y: torch.Tensor) -> bool:
     """Returns whether two tensors share an element. Two columns of a matrix do not, though their spans overlap."""
     if not (_has_address(x) and _has_address(y)):
         return x is y

@@ -300,14 +300,14 @@ def test_workers_with_a_delay_share_their_buffers():
 def test_the_statistics_of_distant_workers_travel_beside_the_pull(tmp_path):
     def body(near):
         def wait_for_broadcast_first(pending):
-            until(lambda: optimizer._workers.stats()["operations"] > before)
+            until(lambda: optimizer._worker_comm.stats()["operations"] > before)
             return wait(pending)
 
         comm, wait = regrouped(near, tmp_path, nodes="01"), Pending.wait
         model = Model(comm.rank, first=99)
         with pycoll.PSOptimizer(sgd(model), model.named_parameters(), comm) as optimizer:
             train(comm, model, [optimizer], 1)
-            before = optimizer._workers.stats()["operations"]
+            before = optimizer._worker_comm.stats()["operations"]
             with mock.patch.object(Pending, "wait", wait_for_broadcast_first):
                 train(comm, model, [optimizer], 1)
             assert not differing(comm, model)

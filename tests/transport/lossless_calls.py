@@ -38,7 +38,7 @@ def results(comm, x):
 
 
 with pycoll.init(transport=sys.argv[1]) as compressed, compressed.dup() as plain:
-    plain._traced.compression.set_mode("off")
+    plain._traced_group.compression.set_mode("off")
     before = plain.stats()["saved_bytes"]
     for seed, dtype in enumerate(3 * FLOATS + 2 * OTHERS):
         count = plain.size * (400_001 if seed == 2 else int(2 ** np.random.default_rng(seed).uniform(4, 16)) | 1)

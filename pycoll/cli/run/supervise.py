@@ -39,11 +39,11 @@ def die_with_parent() -> None:
 class Job:
     """The running ranks of a job on this machine, and the state of their supervision.
 
-    processes: the mpirun, or the ranks if pycoll has started them itself; they end when the ranks do
+    processes: the child processes: mpirun, or one for each rank if pycoll has started the ranks itself
     folder: the job's temporary folder, which each of its processes on this machine has as PYCOLL_RUN_DIR
     ended: returns the ranks that have ended so far, with their exit codes
     output: forwards the ranks' output
-    reporting: how many ranks of an mpirun report their own exit codes, which then override mpirun's exit code
+    reporting: under mpirun the number of ranks, else 0; once all have reported their exit codes, mpirun's is ignored
     is_remote: returns whether a rank that has ended ran on a host that does not see `folder`
     forward: sends a signal to ranks on other machines
     grace: seconds that the other ranks get to end once one failed

@@ -53,10 +53,10 @@ class Run:
             _runs_by_model[model][directory] = self
 
     def diverged_weight(self, step: int, found: Sequence[tuple[str, str]]) -> str:
-        """Returns the name of a weight whose NaN or infinity shows that training has diverged at `step`, or "".
+        """Returns the name of a weight that shows that training has diverged at `step`, or "" if there is none.
 
-        An overflow turns into NaN within a few steps, so infinities that persist without NaN count as intended mask
-        values.
+        NaN always counts. Infinities count only at the first step at which they are seen. An overflow soon turns into
+        NaN, so infinities that remain without NaN are taken as intended, as in an attention mask.
 
         found: each rank's result of first_not_finite().
         """

@@ -67,7 +67,7 @@ class Client:
         self._state = PartyState(settings, schema, self._guard.identity.party)
         self.ledger = self._state.ledger
         self._budget = Budget(settings, schema.method, self.ledger)
-        self._client = self._client_count = 0  # this party's number and the number of clients, from the server
+        self._client_number = self._client_count = 0  # this party's number and the number of clients, from the server
         self._last_answered_step: tuple[
             int, ...
         ] = ()  # the kind, topic and round of the request that it has answered last
@@ -174,7 +174,7 @@ class Client:
                 f"or that of all {clients}"
             )
         self._schema.model.follow(updated)
-        self._client, self._client_count = client, clients
+        self._client_number, self._client_count = client, clients
         log.info("federation: connected to %s as client %d of %d", self._settings.address, client, clients)
         return silence
 
@@ -197,7 +197,7 @@ class Client:
             self._state.check_ledger(counted)
             if request.kind == Kind.STOP:
                 with suppress(OSError):
-                    channel.send(Header(Kind.STOP, request.topic, request.round, self._client, 0))
+                    channel.send(Header(Kind.STOP, request.topic, request.round, self._client_number, 0))
                 return request
             reply = self._reply_to(request, counted)
 
@@ -218,10 +218,10 @@ class Client:
                 raise ValueError(f"it announces {header.own} bytes of config, wanted at most {MOST_BYTES}")
             config, header = channel.fill(np.empty(header.own, np.uint8)).tobytes(), self._next_header(channel)
         kind, topic, form = Kind(header.kind), Topic(header.topic), Form(channel.flags)
-        if not self._schema.allows(kind, topic) or header.client != self._client or header.round < 0:
+        if not self._schema.allows(kind, topic) or header.client != self._client_number or header.round < 0:
             raise ValueError(
                 f"it asks client {header.client} for {kind.name} {topic.name} in round {header.round}, which the "
-                f"method of client {self._client} does not allow"
+                f"method of client {self._client_number} does not allow"
             )
         own, common = self._schema.with_form(form).request_bytes(
             kind, Topic.UPDATE if kind == Kind.STOP else topic, self._client_count
@@ -234,7 +234,7 @@ class Client:
         if self._parameter_buffer.size != header.common:
             self._parameter_buffer = np.empty(header.common, np.uint8)
         request = Request(
-            kind, header.round, {self._client: blob}, channel.fill(self._parameter_buffer), topic, form, config
+            kind, header.round, {self._client_number: blob}, channel.fill(self._parameter_buffer), topic, form, config
         )
         return request, header.number
 
@@ -250,20 +250,20 @@ class Client:
         before, self._last_answered_step = self._last_answered_step, (request.kind, request.topic, request.round)
         if request.kind > Kind.KEYS and before != (request.kind - 1, *self._last_answered_step[1:]):
             self._last_answered_step = ()  # It was started again within a secure sum, and has lost its keys.
-            return request.reply(self._client)
+            return request.reply(self._client_number)
         # A secure sum is refused at its first step, so that the party does not count as one of its dropouts.
         if request.kind in (Kind.PLAIN, Kind.KEYS) and not self._budget.allows(request.topic):
             self._last_answered_step = ()
-            return request.reply(self._client, DECLINED)
+            return request.reply(self._client_number, DECLINED)
         has_feedback = (request.kind, request.topic) == (Kind.PLAIN, Topic.UPDATE) and self._state.has_feedback
         if has_feedback:
-            self._host.residuals = {self._client: self._state.after(counted)}
+            self._host.residuals = {self._client_number: self._state.after(counted)}
         (reply,) = self._host.answer(request)
         if request.topic == Topic.UPDATE and request.kind in (Kind.PLAIN, Kind.MASKED) and reply.samples != DROPPED:
             self._state.note_round(request.round)
             self._budget.spend()
         if has_feedback:
-            self._state.keep(request.round, self._host.residuals.get(self._client))
+            self._state.keep(request.round, self._host.residuals.get(self._client_number))
         return reply
 
 

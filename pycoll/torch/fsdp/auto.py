@@ -36,10 +36,10 @@ class AutoReductions:
     def timing(
         self, reducer: Reducer, packing: Packing | None, like: torch.Tensor, *, is_partial: bool = False
     ) -> Iterator[None]:
-        """Times a parameter group's reduction, after letting codec="auto" change its choice.
+        """Lets codec="auto" switch codecs, then times the block, which reduces one parameter group's gradients.
 
         is_partial: this pass skips HSDP's all-reduce between replicas. Replicas may run different numbers of such
-            passes, so a mesh with replicas never changes its codec in one.
+            passes, so the codec is not switched in them if the mesh has replicas.
         """
         elements = packing.lossy_width * (self._comm.size if self._is_reduce_scatter else 1) if packing else 0
         dtype = torch.float32 if like.dtype == torch.float64 else like.dtype  # The codec gets such a copy.

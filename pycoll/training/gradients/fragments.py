@@ -26,7 +26,10 @@ def fragment_of(tensor: Any, step: int) -> Any:
 
 
 def codec_of_fragment(codec: Codec) -> Codec:
-    """Returns the codec for one fragment. A sparse codec's ratio refers to the whole model, so it is scaled up."""
+    """Returns the codec for a step that sends only one fragment, which is 1/FRAGMENTS of each tensor's rows.
+
+    A sparse codec's ratio is a fraction of the whole model, so the result has FRAGMENTS times that ratio, at most 1.
+    """
     ratio = getattr(codec, "ratio", 0)
     if not (codec.is_sparse and ratio and dataclasses.is_dataclass(codec)):
         return codec

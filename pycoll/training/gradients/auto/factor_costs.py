@@ -33,7 +33,7 @@ class FactorWatch:
 
     def __init__(self) -> None:
         self._seconds: dict[tuple[Any, ...], float] = {}  # for each element, by codec and shape
-        self._sample: Any = None
+        self._sampled_weights: Any = None
         self._movement: Any = None  # It stays on the device until costs() reads it.
 
     def note_step(self, matrices: Sequence[Any]) -> None:
@@ -48,9 +48,9 @@ class FactorWatch:
         rows = [
             each.as_strided((_SAMPLE_SIZE,), ((each.numel() - 1) // (_SAMPLE_SIZE - 1),)).float() for each in chosen
         ]
-        before, self._sample = self._sample, torch.stack([row.to(rows[0].device) for row in rows])
-        if before is not None and before.shape == self._sample.shape:
-            moved = ((self._sample - before).norm(dim=1) / before.norm(dim=1)).nanmedian()
+        before, self._sampled_weights = self._sampled_weights, torch.stack([row.to(rows[0].device) for row in rows])
+        if before is not None and before.shape == self._sampled_weights.shape:
+            moved = ((self._sampled_weights - before).norm(dim=1) / before.norm(dim=1)).nanmedian()
             self._movement = moved if self._movement is None else torch.fmax(self._movement, moved)
 
     def costs(self, matrices: Sequence[Any], *, are_used: bool) -> FactorCosts | None:
