@@ -31,13 +31,17 @@ def encode(
     docs/internals/wire.md has the layout.
 
     x: float32, any shape, C-contiguous; NumPy, torch, CuPy, or anything with the buffer protocol, DLPack or a
-        __cuda_array_interface__.
+    __cuda_array_interface__.
+
     codec: any but SharedScale and PowerSGD, which need the other ranks.
+
     residual: float32, as long as x. x + residual is encoded, and residual becomes the compression error.
+
     step, stream, index: seed the random numbers, together with the codec's seed. They are the operation number, the
-        rank, and the offset of x in a longer array.
+    rank, and the offset of x in a longer array.
+
     wire: the output buffer, uint8[most_bytes(codec, count)] or longer, of which a prefix is returned. Default: a new
-        array.
+    array.
 
     If x is on a CUDA device, all other arrays must be on that device, as is the result. The bytes are the same as on
     the CPU. The kernels are enqueued on the current stream of torch or CuPy, or on the one that the array's interface
@@ -70,8 +74,10 @@ def decode(wire: Any, out: Any = None, *, add: bool = False) -> Any:
     """Decodes a `wire` from encode() into float32[count]. The header identifies the codec.
 
     wire: uint8.
+
     out: float32 with as many elements as were encoded. Default: a new array (torch or CuPy if `wire` is such an array
-        on a CUDA device, otherwise NumPy).
+    on a CUDA device, otherwise NumPy).
+
     add: adds the decoded values to `out` instead of overwriting it.
 
     With CUDA, both arrays must be on the device. Decoding runs on the stream that encode() would use, and waits for

@@ -22,9 +22,11 @@ class Feedback(_core.Feedback):
             comm.allreduce(x, codec=pycoll.Int4(), feedback=feedback)
 
     like: an array with as many elements as will be reduced, or their number. A torch tensor or CuPy array gets a
-        residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on
-        a CUDA device too, but is copied there and back each time.
+    residual of its library, on its device; anything else a NumPy one. A residual in host memory works for arrays on a
+    CUDA device too, but is copied there and back each time.
+
     residual: an existing float32 or bfloat16 array, used in place as the residual; `like` is then ignored.
+
     dtype: the type of a new residual: "fp32", or "bf16" (torch only) for half the memory, rounded at each step.
 
     `residual` may be read and changed between operations. `report` describes the last operation: seconds of processor

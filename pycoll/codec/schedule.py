@@ -21,9 +21,11 @@ class Warmup(Schedule, Versioned):
     """A schedule for the ratio of a sparse codec in the first steps, when gradients are large and change fast.
 
     ratio: the final ratio.
+
     steps: the length of each warm-up stage.
+
     stages: the ratio of each warm-up stage. Stages that are not above `ratio` are skipped. The default is that of Deep
-        Gradient Compression (Lin et al., arXiv 1712.01887, 3.3): 25 %, 6.25 %, 1.56 %, 0.4 %.
+    Gradient Compression (Lin et al., arXiv 1712.01887, 3.3): 25 %, 6.25 %, 1.56 %, 0.4 %.
     """
 
     ratio: float

@@ -58,21 +58,30 @@ class TorchClients:
     """Clients that train a torch model by SGD on their own samples, for `epochs` epochs in batches of `batch`.
 
     data[client]: (inputs, targets), dict(x=, y=), a dict of tensors such as a tokenizer's, a Dataset, or batches of
-        these forms in a DataLoader or a list. A rank needs the data of the clients that it hosts. A deployed party may
-        give only its own data, as a list of one entry. Batches are moved to the model's device.
+    these forms in a DataLoader or a list. A rank needs the data of the clients that it hosts. A deployed party may give
+    only its own data, as a list of one entry. Batches are moved to the model's device.
+
     loss: f(model(inputs), targets), the mean over a batch; None if the model returns its loss.
+
     proximal: FedProx's mu; `mu/2 |w - w_received|^2` is added to the loss (Li et al. 2020).
+
     seed: unless the data is batched already, each epoch's batches are cut from a new permutation, drawn from
-        ``numpy.random.default_rng([seed, round, client])``. The same three numbers seed torch, NumPy and `random` while
-        the client trains.
+    ``numpy.random.default_rng([seed, round, client])``. The same three numbers seed torch, NumPy and `random` while the
+    client trains.
+
     balance: corrects class imbalance, for targets that are class numbers. "logits" adds the logarithm of the client's
-        class frequencies to the model's outputs in training (Menon et al. 2021); "sampling" draws each of the client's
-        classes equally often.
+    class frequencies to the model's outputs in training (Menon et al. 2021); "sampling" draws each of the client's
+    classes equally often.
+
     augment: f(inputs, targets) gives the batch to train on.
+
     test: the test data for Method(evaluate_every=). It has an entry for each client like `data`, or is one tuple, dict,
-        Dataset or DataLoader for the server to evaluate.
+    Dataset or DataLoader for the server to evaluate.
+
     metrics: by name, f(model(inputs), targets) as the mean over a batch; by default the loss and the accuracy.
+
     optimizer: replaces SGD, and is called as ``optimizer(parameters, lr=lr)`` for each client and round.
+
     buffers: maps name patterns of buffers to "average" or "local", such as ``{"*.running_*": "local"}``.
 
     Parameters that require a gradient are exchanged, as float32, or as float64 if any is. BatchNorm's statistics are

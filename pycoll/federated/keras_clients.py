@@ -33,13 +33,16 @@ class KerasClients:
 
     model: built and compiled. Its optimizer starts anew for each client and round; `lr` replaces its learning rate.
     data[client]: (x, y), (x, y, sample_weight) or a dict with these keys; each is an array, or a list or dict of
-        arrays. A deployed party may give only its own data, as a list of one entry. Batches are cut as in TorchClients.
+    arrays. A deployed party may give only its own data, as a list of one entry. Batches are cut as in TorchClients.
+
     test: the test data for Method(evaluate_every=). It has an entry for each client like `data`, or is one such entry
-        for the server to evaluate.
+    for the server to evaluate.
+
     metrics: names in the result of ``model.evaluate``; by default the loss, and all scalar metrics and weighted metrics
-        of compile().
+    of compile().
+
     buffers: path patterns of further non-trainable weights to average, because training changes them, such as
-        ``{"*/vector_u": "average"}``.
+    ``{"*/vector_u": "average"}``.
 
     Trainable weights are exchanged, as float32, or as float64 if any is, and BatchNormalization's statistics are
     averaged with them. Other weights that `buffers` does not name must be equal everywhere, and stay so.

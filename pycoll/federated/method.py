@@ -22,10 +22,12 @@ class Secure:
     """Secure aggregation (pycoll.federated.secure); needs the package `cryptography`.
 
     survivors: the fraction of a round's clients that must stay to the end; the larger it is, the more clients must
-        collude with the server to reveal an update.
+    collude with the server to reveal an update.
+
     bits: the width of the transmitted integers, 32 or 64.
+
     range: the largest magnitude that an element of an update may have; a smaller range gives finer quantization. Once a
-        client's update * samples exceeds it, the federation widens its sums to 64 bits.
+    client's update * samples exceeds it, the federation widens its sums to 64 bits.
     """
 
     survivors: float = 2 / 3
@@ -55,23 +57,35 @@ class Method:
     """The algorithm of a federation. The defaults are FedAvg over all clients.
 
     aggregate: how the clients' updates are combined.
+
     optimizer: how the server applies the combined update.
+
     sample: how a round selects clients.
+
     dropout: f(round, client), True if a selected client leaves the round (to simulate dropouts).
+
     deadline: seconds that a round, or each step of a secure round, waits for answers; later answers are ignored. With
-        None, the communicator's timeout applies, and exceeding it is an error; a deployed server waits for
-        Server.timeout.
+    None, the communicator's timeout applies, and exceeding it is an error; a deployed server waits for Server.timeout.
+
     codec: compresses the updates (docs/reference/codecs.md).
+
     feedback: whether the compression error is stored with the client and added to its next update.
+
     secure, privacy: see their classes; with privacy, all clients have equal weight.
+
     seed: seeds client selection, which only the server performs; the same seed gives the same selection. None means 0,
-        or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
+    or with privacy a seed from the system's entropy, because privacy accounting assumes a secret selection.
+
     downlink: a codec, such as "int8", that quantizes the parameters sent to clients; the server keeps the exact ones.
+
     evaluate_every: the interval in rounds at which all clients evaluate the model on their test data; 0 is never. With
-        Local privacy, only the server may evaluate, on a central test set.
+    Local privacy, only the server may evaluate, on a central test set.
+
     count_labels: the number of classes whose samples are counted in round 0, by a secure sum over all clients; 0 is
-        none.
+    none.
+
     max_norm: an update with a larger L2 norm is scaled down to this norm.
+
     max_samples: caps the number of samples by which a client's update is weighted.
 
     The server enforces max_norm and max_samples. Under `secure` the clients do, and the server can bound only the sums.

@@ -24,9 +24,11 @@ class Privacy:
     """Base class of Central and Local differential privacy.
 
     clip: the largest L2 norm of a client's update.
+
     noise: the noise multiplier, which is the standard deviation divided by `clip`.
+
     seed: seeds the noise, for simulations only, since anyone who knows it can remove the noise. None draws the noise
-        from the system's entropy.
+    from the system's entropy.
     """
 
     clip: float

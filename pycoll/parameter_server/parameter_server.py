@@ -275,10 +275,12 @@ class ParameterServer(Ending):
         All workers call it between two updates; the lowest rank's values are used.
 
         optimizer: supplies the parameter groups' options.
+
         state: each parameter's optimizer state, the first result of checkpoint().
+
         saved: the second result of this worker's checkpoint(), or a list of all workers', or None. A list may come from
-            another set of workers; the residuals are then redistributed so that their total effect on the model is
-            unchanged. Residuals that cannot be taken over give a RuntimeWarning.
+        another set of workers; the residuals are then redistributed so that their total effect on the model is
+        unchanged. Residuals that cannot be taken over give a RuntimeWarning.
         """
         worker, own = self._require_worker("restore"), None
         all_saved = [saved] if isinstance(saved, Mapping) else list(saved or [])
@@ -308,10 +310,14 @@ class ParameterServer(Ending):
         have a dict under ``"server"``, with the same two counts and:
 
         shard_bytes: the size of the parameters that this server holds.
+
         staleness: a histogram of how many pushes a pulling worker was ahead of the slowest.
+
         lag: a histogram of how many updates a shard received between a worker's pull and its push of the resulting
-            gradient.
+        gradient.
+
         queue: a histogram of the queue length when a request arrived.
+
         queue_length: the current length of the queue.
         """
         stats: dict[str, Any] = {**training_stats(self._holders.comm), **(self._worker.stats() if self._worker else {})}

@@ -34,17 +34,26 @@ class Server:
     """The server of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate serve` makes one.
 
     port, host: where the server listens; "" is all interfaces.
+
     parties: the names in the parties' certificates; a party's place in the list is its client number.
+
     identity: a folder made by `pycoll keys`, with a certificate of the role "member"; by default PYCOLL_IDENTITY.
+
     state: a file that is written after each round, and that a restarted server resumes from. A method with privacy
-        requires it.
+    requires it.
+
     encrypt: the key that encrypts the state file.
+
     audit: the path of the audit log; by default PYCOLL_AUDIT.
+
     least: the minimum number of parties for a round; by default the fewest that the method needs.
+
     wait: seconds that a starting server waits for the remaining parties once `least` have connected.
+
     silence: seconds without a message or heartbeat after which either end disconnects.
+
     timeout: seconds that the server waits for `least` parties before it raises Timeout, and for answers if the method
-        has no deadline.
+    has no deadline.
     """
 
     port: int
@@ -83,11 +92,15 @@ class Party:
     """A party of a deployed federation, for ``Federation(..., deployment=)``; `pycoll federate join` makes one.
 
     address: "host:port" of the server. The server's certificate must have the name "server", or the only name under
-        `join` in the party's policy.
+    `join` in the party's policy.
+
     identity: a folder made by `pycoll keys`, with a certificate of the role "client"; by default PYCOLL_IDENTITY.
+
     state: a file that keeps the party's privacy ledger and error-feedback residual across restarts. A method with
-        privacy requires it.
+    privacy requires it.
+
     encrypt: the key that encrypts the state file.
+
     timeout: seconds that the party keeps trying to connect before it raises Timeout.
 
     budget: the party refuses a round that would raise its own epsilon at `delta` above this value; needs `state`.

@@ -25,21 +25,29 @@ class Compression(Versioned):
     """A codec, and the options with which a DistributedOptimizer applies it.
 
     codec: one of pycoll.codec.
+
     feedback: error feedback; a step's compression error is added to the next step.
+
     residual: the type of the stored error: "fp32", or "bf16" for half the memory.
+
     intra_node: encodes inside nodes too, not only between them.
+
     dense_below: parameters of fewer bytes stay dense (uncompressed). So do all that are not float32, float16 or
-        bfloat16.
+    bfloat16.
+
     dense_vectors: parameters with fewer than two dimensions (biases and normalisation) stay dense.
+
     momentum: above 0, momentum correction (Deep Gradient Compression, Lin et al., arXiv 1712.01887, 3.1): momentum is
-        accumulated on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent;
-        for dense parameters, it is accumulated after averaging. The wrapped optimizer then must not have momentum of
-        its own.
+    accumulated on each rank before compression, velocity = momentum * velocity + gradient, and velocities are sent; for
+    dense parameters, it is accumulated after averaging. The wrapped optimizer then must not have momentum of its own.
+
     masking: the velocity is cleared at the elements that were sent (section 3.2 of that paper).
+
     clip_norm: above 0, gradients are clipped by their global norm over all parameters, compressed or not.
+
     clip: "before" clips each rank's own gradient before the residual is added (all buckets then start in step());
-        "after" clips the mean, as a single process does. With clip="before", Deep Gradient Compression's local clipping
-        is clip_norm / sqrt(ranks).
+    "after" clips the mean, as a single process does. With clip="before", Deep Gradient Compression's local clipping is
+    clip_norm / sqrt(ranks).
     """
 
     codec: Codec
