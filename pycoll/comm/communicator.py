@@ -212,9 +212,11 @@ class Communicator(Reductions, ObjectCollectives, Exchanges, PointToPoint, Chang
         The array is zeroed and has an ordinary lifetime; the memory is freed when all ranks have dropped their arrays.
 
         shape: must give the same number of bytes on every rank.
+
         dtype: a NumPy dtype gives a NumPy array, a torch dtype a torch tensor.
+
         device: "cuda", "cuda:1" or a torch.device; default: the host. Each rank names its own device; the array is then
-            a torch tensor, a CuPy array, or, without CuPy, an object with a __cuda_array_interface__.
+        a torch tensor, a CuPy array, or, without CuPy, an object with a __cuda_array_interface__.
         """
         with agreement(self, "empty") as facts:
             dims = (shape,) if isinstance(shape, int) else tuple(int(n) for n in shape)

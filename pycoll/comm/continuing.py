@@ -95,8 +95,9 @@ class ContinuingCommunicator:
     and groups split from it are ordinary communicators.
 
     comm: must not be used directly afterwards.
+
     on_members: called after each membership change with the survivors' member numbers, on the thread that detects the
-        change.
+    change.
     """
 
     def __init__(self, comm: Communicator, on_members: Callable[[list[int]], object] | None = None) -> None:

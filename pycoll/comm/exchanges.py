@@ -97,10 +97,14 @@ class Exchanges(_core.Communicator):
         """Puts every rank's `x` into `out`, in rank order.
 
         out: by default a new array.
+
         counts: the element count of each rank, if they differ.
+
         codec: any but PowerSGD and SharedScale, for f32, f16 or bf16. Every rank gets the same bits, since a rank
-            decodes its own chunk too.
+        decodes its own chunk too.
+
         feedback: error feedback with as many elements as x.
+
         step, intra_node: as in allreduce.
         """
         encoding = chunk_encoding("allgather", codec, feedback, step, intra_node)

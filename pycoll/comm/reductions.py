@@ -72,19 +72,27 @@ class Reductions(_core.Communicator):
         """Reduces `x` elementwise over all ranks. Every rank gets a bitwise identical result.
 
         x: the same element type and count on every rank, writable unless `out` is given. Or a list of arrays of one
-            element type, reduced in one operation.
+        element type, reduced in one operation.
+
         op: the reduction operator. "premul_sum" sums x * factor (floating types only).
+
         out: the output array; default: in place, into x.
+
         algo: see pycoll.algorithms("allreduce"); default: chosen by measurement.
+
         timeout: seconds; default: the communicator's.
+
         wait: False returns a Work at once; x must then not be accessed until the Work is done. With PowerSGD, the call
-            blocks anyway, and returns a finished Work.
+        blocks anyway, and returns a finished Work.
+
         codec: the compression, such as pycoll.Int8() or its name, "int8" (f32, f16 or bf16; sum, avg or premul_sum);
-            the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
-            `intra_node` is set.
+        the same on all ranks. If nodes have several ranks, only traffic between nodes is compressed, unless
+        `intra_node` is set.
+
         feedback: error feedback with as many elements as x; adds its residual to x and stores the new error.
+
         step: the operation number used to seed random numbers, the same on all ranks; default: the communicator's
-            counter.
+        counter.
 
         Returns the array with the result, or the Work. float16 and bfloat16 are summed in float32 and rounded once, but
         algo="multilevel" rounds at each host that adds to a sum, and PYCOLL_INVARIANT=1 rounds at each addition.
@@ -212,9 +220,12 @@ class Reductions(_core.Communicator):
         """Reduces `x`, which holds one chunk per rank in rank order; rank r gets chunk r in `out`.
 
         out: by default a new array.
+
         counts: elements of each chunk, the same on all ranks; default: equal chunks.
+
         codec: any but PowerSGD and SharedScale. Each chunk is encoded once, on its way to its owner; a sparse codec
-            selects elements in each chunk separately.
+        selects elements in each chunk separately.
+
         feedback: error feedback with as many elements as x.
 
         The other arguments are as in allreduce.

@@ -107,17 +107,20 @@ def init(
     again, and returns a new communicator. The former communicator stays open for code that still holds it.
 
     timeout: seconds that an operation may make no progress (PYCOLL_TIMEOUT, or else 300, or the default group's timeout
-        if that is longer).
+    if that is longer).
+
     transport: "shm", "mpi", "tcp" or "auto" (shared memory on one node; between nodes MPI if that started the ranks,
-        else TCP; PYCOLL_TRANSPORT).
+    else TCP; PYCOLL_TRANSPORT).
+
     rank, size, address: for starting ranks yourself: this process's rank, the number of ranks, and the "host:port"
-        where rank 0 listens until all have connected.
+    where rank 0 listens until all have connected.
 
     The first call fixes the settings above; a later call with different ones raises InvalidArgument. The next two apply
     to this call only:
 
     on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
-        reductions.
+    reductions.
+
     on_members: called after each membership change with the survivors' member numbers.
 
     In a worker that a rank starts by multiprocessing's spawn or forkserver, a call at the top of the script returns an
