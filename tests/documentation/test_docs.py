@@ -188,8 +188,11 @@ def test_the_readmes_program_is_compressed_on_a_slow_link(tmp_path):
     with Hosts(2, "20mbit") as hosts:  # On this link, a codec pays even if the machine is busy.
         line = ["pycoll", "run", "--ssh", LAUNCHER, "--hosts", ",".join(hosts.names), program.file]
         done = run_command(hosts.on(0, line), 200, cwd=tmp_path, env=ENV)
-    choice = r'trains with codec="(elias|int|lowrank).*, since a step takes about \d+ ms with this codec'
-    assert re.search(choice, done.stdout + done.stderr), done
+    # Whether the first choice is revised, and to which codec, depends on the processor's speed.
+    choices = re.findall(r'trains with codec="([a-z]+)', done.stdout + done.stderr)
+    assert choices and set(choices) <= {"int", "elias", "lowrank"}, done
+    megabytes = float(re.search(r"(\S+) MB sent per rank", done.stderr)[1])
+    assert megabytes < 434 / 3, done  # Uncompressed, 100 steps send 434 MB.
     assert float(re.search(r"2 ranks, loss (\S+)", done.stdout)[1]) < 3.2, done  # Predicting zero gives 32.
 
 
