@@ -1,17 +1,30 @@
-"""Runs the guide's lines for Keras on a regression. check_keras.py starts it."""
+"""Compares the model from the guide's lines for Keras with that of one process. check_keras.py starts it."""
 
 import keras
 import numpy as np
-from numpy.testing import assert_array_equal
+from numpy.testing import assert_allclose, assert_array_equal
 from support.snippets import code_run_by
 
 import pycoll
 
-x = np.random.default_rng(0).standard_normal((1024, 8), np.float32)
+STEPS, KERAS_BATCH = 16, 32
+
+
+def new_model():
+    return keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+
+
+# Each rank's share of the data repeats one sample, so shuffling changes nothing.
+samples = np.random.default_rng(0).standard_normal((pycoll.init().size, 8), np.float32)
+x = np.tile(samples, (STEPS * KERAS_BATCH, 1))
 y = x.sum(1, keepdims=True)
-model = keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
+model = new_model()
 exec(code_run_by(__file__))
 
-weights = model.get_weights()[0]
-assert (weights > 0).all(), "The model has not moved towards the true weights, which are 1."
-assert_array_equal(weights, pycoll.init().broadcast_object(weights))
+alone = new_model()
+alone.compile(keras.optimizers.Adam(), "mse")
+alone.fit(samples, y[: len(samples)], epochs=STEPS, verbose=0)
+
+for weights, expected in zip(model.get_weights(), alone.get_weights(), strict=True):
+    assert_allclose(weights, expected, atol=1e-5)  # A step of Adam moves a weight by about 1e-3.
+    assert_array_equal(weights, pycoll.init().broadcast_object(weights))
