@@ -119,7 +119,7 @@ def init(
     to this call only:
 
     on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
-    reductions.
+    reductions. :func:`pycoll.data.scale` then also uses it by default.
 
     on_members: called after each membership change with the survivors' member numbers.
 
@@ -144,6 +144,12 @@ def init(
         launcher.warn_of_fatal_losses()
         _continuing_world = ContinuingCommunicator(world, on_members)
     return _continuing_world
+
+
+def default_communicator() -> Communicator | ContinuingCommunicator:
+    """Returns the communicator of all ranks. It survives lost ranks if init(on_failure="continue") has been called."""
+    world = init()
+    return _continuing_world if _continuing_world is not None and _continuing_world.current is world else world
 
 
 @contextmanager

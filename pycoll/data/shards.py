@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from ..base.arguments import check_whole
-from ..comm import Communicator, init
+from ..comm import Communicator, ContinuingCommunicator, init
+from ..comm.world import default_communicator
 from ..errors import InvalidArgument
 
 
@@ -82,14 +83,16 @@ def measured_speeds(work: Callable[[], Any], comm: Communicator | None = None, *
     return comm.allgather(np.array([calls / (time.perf_counter() - begin)])).tolist()
 
 
-def scale(samples: int, comm: Communicator | None = None) -> float:
+def scale(samples: int, comm: Communicator | ContinuingCommunicator | None = None) -> float:
     """Returns the factor for this rank's mean loss that corrects for unequal batch sizes across ranks. Collective.
 
     With it, the mean of the ranks' losses equals the mean over all samples.
 
     samples: the number of samples in this rank's loss. It may be 0 on some ranks.
+
+    comm: by default all ranks. After ``init(on_failure="continue")``, the survivors of a failure finish the call.
     """
-    comm = init() if comm is None else comm
+    comm = default_communicator() if comm is None else comm
     total = comm.allreduce(np.array([samples], np.int64))[0]
     return float(comm.size * samples / total) if total else 0.0
 

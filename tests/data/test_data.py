@@ -1,5 +1,6 @@
 """pycoll.data: shards hold every sample once; batches keep all ranks in step, and go on after a checkpoint."""
 
+import re
 import sys
 import threading
 from functools import partial
@@ -201,6 +202,29 @@ def test_mean_over_uneven_shares():
     for result, nothing in loopback.run(3, mean, timeout=60):
         assert result == pytest.approx(losses.mean(), rel=1e-12)
         assert nothing == 0
+
+
+SCALE_AFTER_A_LOSS = """
+import os, signal, sys, pycoll
+comm = pycoll.init(on_failure=sys.argv[1])
+samples = [1, 5, 3][comm.rank]
+try:
+    comm.barrier()
+    if comm.rank == 1 and comm.size == 3:
+        os.kill(os.getpid(), signal.SIGKILL)
+    print("scales", [pycoll.data.scale(samples) for _ in range(2)])
+except pycoll.PeerFailed:
+    print("raised")
+"""
+
+
+@pytest.mark.parametrize(
+    ("on_failure", "expected"), [("continue", ["[0.5, 0.5]", "[1.5, 1.5]"]), ("raise", ["raised", "raised"])]
+)
+def test_scale_follows_the_jobs_on_failure(on_failure, expected):
+    launcher = [sys.executable, "-m", "pycoll.cli", "run", "-n", "3", "--elastic", "2"]
+    done = check_command([*launcher, sys.executable, "-c", SCALE_AFTER_A_LOSS, on_failure])
+    assert sorted(re.findall(r"raised|(?<=scales ).*", done.stdout)) == expected
 
 
 def test_loader_of_torch():
