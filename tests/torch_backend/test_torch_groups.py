@@ -86,15 +86,14 @@ def test_new_group_with_lists_that_differ(tmp_path):
 
 
 @pytest.mark.parametrize("world", ["pycoll", "gloo"])
-def test_groups_without_a_rank_in_common_are_made_at_once(tmp_path, world):
+def test_groups_without_a_rank_in_common_are_made_at_once(world):
     """torch gives them one name; so it does in new_subgroups(group=...)."""
 
     def body(comm):
-        dist.init_process_group(world, f"file://{tmp_path}/store", rank=comm.rank, world_size=comm.size)
         group = dist.new_group([0, 3] if comm.rank in (0, 3) else [1, 2], backend="pycoll")
         assert summed(group) == 3
 
-    run_group(4, body)
+    run_group(4, body, backend=world)
 
 
 def test_messages_name_ranks_of_the_world(tmp_path):
