@@ -73,7 +73,8 @@ class RunningMean:
 
     def add(self, update: np.ndarray, weight: float) -> None:
         for block in blocks(update.size):
-            self._total[block] += np.multiply(update[block], weight, dtype=np.float64)
+            weighted = np.multiply(update[block], weight, dtype=np.float64)
+            self._total[block] += weighted
         self._weight += weight
 
     def result(self) -> np.ndarray:

@@ -145,7 +145,9 @@ class Layout:
             span = spans[name]
             stepped[span] = before[span] + buffer_updates[name]
             if name.endswith("running_var"):  # Noise or a codec can make a variance negative.
-                stepped[span] = np.where(stepped[span] > 0, stepped[span], before[span])
+                is_positive = stepped[span] > 0
+                variance = np.where(is_positive, stepped[span], before[span])
+                stepped[span] = variance
         for name in spans.keys() - self.learning:
             stepped[spans[name]] = before[spans[name]]
 

@@ -138,7 +138,8 @@ def _record_dict(report: Report, prefix: str) -> dict[str, Any]:
 
 
 def _pg_status(group: GroupReport) -> dict[str, int]:
-    events = np.concatenate([group.events[group.events["outcome"] == FAILED], group.under_way])
+    failed = group.events[group.events["outcome"] == FAILED]
+    events = np.concatenate([failed, group.under_way])
     unfinished = max(int(np.count_nonzero(events["kind"] < SEND)), group.failure.fatal)
     return {
         "last_enqueued_collective": group.begun + group.queued,

@@ -94,12 +94,14 @@ def _time_in_collectives(report: Report, row: np.ndarray) -> int:
 
     row: this rank's events in the table of _common_events().
     """
+    period_start, period_end = row["started"][0], row["ended"][-1]
     total = 0
     for group in report.groups:
         events = group.events[group.events["kind"] < SEND]
+        started, ended = events["started"], events["ended"]
         # A collective that overlaps earlier ones counts from their end.
-        begins = np.maximum(events["started"], np.append(0, events["ended"])[:-1])
-        spans = np.minimum(events["ended"], row["ended"][-1]) - np.maximum(begins, row["started"][0])
+        begins = np.maximum(started, np.append(0, ended)[:-1])
+        spans = np.minimum(ended, period_end) - np.maximum(begins, period_start)
         total += int(spans.clip(0).sum())
     return total
 

@@ -150,4 +150,5 @@ def _compute_sketch(mean: torch.Tensor, left: torch.Tensor, right: torch.Tensor,
 def _row_permutation(pivots: np.ndarray) -> np.ndarray:
     """Returns the target and source indices of the rows that must move for the pivots to come first."""
     first = np.arange(len(pivots))
-    return np.stack([[*first, *pivots[pivots >= len(pivots)]], [*pivots, *np.setdiff1d(first, pivots)]])
+    vacated, displaced = pivots[pivots >= len(pivots)], np.setdiff1d(first, pivots)
+    return np.stack([[*first, *vacated], [*pivots, *displaced]])
