@@ -47,12 +47,17 @@ std::shared_ptr<Codec> shared_scale(int bits, uint32_t block) {
   return std::make_shared<codec::SharedScale>(bits, block);
 }
 
+void check_dtype(const Borrowed& array, const char* operation, const char* argument, DType wanted) {
+  const DType dtype = array.buffer().dtype;
+  PYCOLL_CHECK(dtype == wanted, operation, ": ", argument, " is an array of ", name_of(dtype), ", wanted ",
+               name_of(wanted));
+}
+
 // A borrowed array of f32.
 class Floats {
  public:
-  Floats(Object x, const char* operation, Access access) : array_(x, operation, access) {
-    PYCOLL_CHECK(array_.buffer().dtype == DType::f32, operation, ": got an array of ", name_of(array_.buffer().dtype),
-                 ", wanted f32");
+  Floats(Object x, const char* operation, const char* argument, Access access) : array_(x, operation, access) {
+    check_dtype(array_, operation, argument, DType::f32);
   }
   float* data() const { return reinterpret_cast<float*>(array_.buffer().data); }
   size_t count() const { return array_.buffer().count; }
@@ -64,10 +69,11 @@ class Floats {
 
 size_t encode(const Codec& self, Object x, Object wire, Object residual, uint64_t step, uint32_t stream,
               uint64_t index) {
-  const Floats in(x, "encode", Access::read);
+  const Floats in(x, "encode", "x", Access::read);
   const Borrowed to(wire, "encode", Access::write);
+  check_dtype(to, "encode", "wire", DType::u8);
   std::optional<Floats> kept;
-  if (!residual.is_none()) kept.emplace(residual, "encode", Access::write);
+  if (!residual.is_none()) kept.emplace(residual, "encode", "residual", Access::write);
   PYCOLL_CHECK(!kept || kept->count() == in.count(), "encode: got a residual of ", kept->count(),
                " elements for an array of ", in.count());
   PYCOLL_CHECK(to.buffer().bytes() >= self.most_bytes(in.count()), "encode: got ", to.buffer().bytes(),
@@ -78,7 +84,7 @@ size_t encode(const Codec& self, Object x, Object wire, Object residual, uint64_
 
 template <auto decode>
 void decode_with(Object out, Object wire) {
-  const Floats to(out, "decode", Access::write);
+  const Floats to(out, "decode", "out", Access::write);
   const Borrowed from(wire, "decode", Access::read);
   const py::gil_scoped_release unlocked;
   decode(to.span(), from.buffer().span(), "given to decode");

@@ -220,12 +220,13 @@ def test_torch_tensors_give_the_same_bytes(name):
 
 X = np.zeros(6, F)
 LOCAL = [
-    ("got an array of f64", lambda: encode(np.zeros(6), Int8())),
-    ("got an array of f16", lambda: encode(np.zeros(6, np.float16), Int8())),
+    ("x is an array of f64, wanted f32", lambda: encode(np.zeros(6), Int8())),
+    ("x is an array of f16", lambda: encode(np.zeros(6, np.float16), Int8())),
     ("non-contiguous", lambda: encode(np.zeros(12, F)[::2], Int8())),
     ("non-contiguous", lambda: encode(np.zeros((2, 3), F).T, Int8())),
     ("residual of 5 elements for an array of 6", lambda: encode(X, Int8(), residual=np.zeros(5, F))),
-    ("got an array of f64", lambda: encode(X, Int8(), residual=np.zeros(6))),
+    ("residual is an array of f64", lambda: encode(X, Int8(), residual=np.zeros(6))),
+    ("wire is an array of f32, wanted u8", lambda: encode(X, Int8(), wire=np.zeros(100, F))),
     ("got a list", lambda: encode([1.0, 2.0], Int8())),
     ("got a NoneType", lambda: encode(None, Int8())),
     ("got codec 8, wanted one of pycoll.codec", lambda: encode(X, 8)),
@@ -234,7 +235,7 @@ LOCAL = [
     ("its factors are made by all ranks", lambda: encode(X, pycoll.PowerSGD(2))),
     ("its ratio follows a schedule", lambda: encode(X, TopK(pycoll.Warmup(0.01, 5)))),
     ("add=True needs an out array", lambda: decode(encode(X, Int8()), add=True)),
-    ("got an array of f64", lambda: decode(encode(X, Int8()), np.zeros(6))),
+    ("out is an array of f64", lambda: decode(encode(X, Int8()), np.zeros(6))),
     ("got a NoneType", lambda: decode(None)),
     ("got a list", lambda: decode([1, 2, 3])),
     ("step is -1", lambda: encode(X, Int8(), step=-1)),
