@@ -115,11 +115,10 @@ def init(
     rank, size, address: for starting ranks yourself: this process's rank, the number of ranks, and the "host:port"
     where rank 0 listens until all have connected.
 
-    The first call fixes the settings above; a later call with different ones raises InvalidArgument. The next two apply
-    to this call only:
+    The first call fixes the settings above; a later call with different ones raises InvalidArgument.
 
-    on_failure: "continue" gives a ContinuingCommunicator, on which the survivors of a failure finish interrupted
-    reductions. :func:`pycoll.data.scale` then also uses it by default.
+    on_failure: with "continue", this call returns a ContinuingCommunicator, on which the survivors of a failure finish
+    interrupted reductions. :func:`pycoll.data.scale` then uses it by default. Optimizers have their own `on_failure`.
 
     on_members: called after each membership change with the survivors' member numbers.
 
@@ -146,8 +145,8 @@ def init(
     return _continuing_world
 
 
-def default_communicator() -> Communicator | ContinuingCommunicator:
-    """Returns the communicator of all ranks. It survives lost ranks if init(on_failure="continue") has been called."""
+def continuing_or_plain_world() -> Communicator | ContinuingCommunicator:
+    """Returns the result of init(on_failure="continue") if the program has made that call, and else that of init()."""
     world = init()
     return _continuing_world if _continuing_world is not None and _continuing_world.current is world else world
 

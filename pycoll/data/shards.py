@@ -10,7 +10,7 @@ import numpy as np
 
 from ..base.arguments import check_whole
 from ..comm import Communicator, ContinuingCommunicator, init
-from ..comm.world import default_communicator
+from ..comm.world import continuing_or_plain_world
 from ..errors import InvalidArgument
 
 
@@ -92,7 +92,7 @@ def scale(samples: int, comm: Communicator | ContinuingCommunicator | None = Non
 
     comm: by default all ranks. After ``init(on_failure="continue")``, the survivors of a failure finish the call.
     """
-    comm = default_communicator() if comm is None else comm
+    comm = continuing_or_plain_world() if comm is None else comm
     total = comm.allreduce(np.array([samples], np.int64))[0]
     return float(comm.size * samples / total) if total else 0.0
 
