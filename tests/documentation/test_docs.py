@@ -13,9 +13,10 @@ import pytest
 from support.devices import on_device
 from support.launch import check_command, run_command, run_group, run_ranks
 from support.namespaces import LAUNCHER, Hosts, missing
-from support.snippets import FIRST, ROOT, all_blocks, blocks_of, follow, shell
+from support.snippets import FIRST, ROOT, all_blocks, blocks_of, code_run_by, follow, shell
 from workers import fragments
 
+import pycoll
 from pycoll import __version__
 from pycoll.cli.run.mpirun import AS_ROOT
 from pycoll.runtime.control.sockets import free_port
@@ -150,6 +151,20 @@ def test_page(page, tmp_path):
     check_output(follow([*GUIDE_FILES, *(block for block in PLAIN if block.page == page)], tmp_path, ENV))
 
 
+def test_a_loop_with_feedback_for_each_parameter_trains_one_model():
+    (task,) = (block.code for block in GUIDE_FILES if block.file == "task.py")
+    exec(task, names := {})
+
+    def body(comm):
+        names.update(pycoll=pycoll, comm=comm, batches=pycoll.data.Batches(len(names["x"]), 64))
+        exec(code_run_by(__file__), names)
+        assert float(names["accuracy"]().split()[1].rstrip("%")) > 50  # Guessing gives 10.
+        for parameter in names["model"].parameters():
+            assert parameter.equal(comm.broadcast(parameter.detach().clone()))
+
+    run_group(3, body)
+
+
 def test_the_guides_files_have_different_names():
     """A reader keeps them in one folder."""
     assert len({block.file for block in GUIDE_FILES}) == len(GUIDE_FILES)
@@ -192,7 +207,7 @@ def test_the_readmes_program_is_compressed_on_a_slow_link(tmp_path):
     choices = re.findall(r'trains with codec="([a-z]+)', done.stdout + done.stderr)
     assert choices and set(choices) <= {"int", "elias", "lowrank"}, done
     megabytes = float(re.search(r"(\S+) MB sent per rank", done.stderr)[1])
-    assert megabytes < 434 / 3, done  # Uncompressed, 100 steps send 434 MB.
+    assert megabytes < 434 / 3, done  # Uncompressed, 100 steps send 434 MB. Every codec sends a quarter or less.
     assert float(re.search(r"2 ranks, loss (\S+)", done.stdout)[1]) < 3.2, done  # Predicting zero gives 32.
 
 

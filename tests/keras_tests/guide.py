@@ -28,3 +28,7 @@ alone.fit(samples, y[: len(samples)], epochs=STEPS, verbose=0)
 for weights, expected in zip(model.get_weights(), alone.get_weights(), strict=True):
     assert_allclose(weights, expected, atol=1e-5)  # A step of Adam moves a weight by about 1e-3.
     assert_array_equal(weights, pycoll.init().broadcast_object(weights))
+
+# Adam's steps hardly depend on the gradients' scale, but its moments do.
+for moment, expected in zip(model.optimizer._momentums, alone.optimizer._momentums, strict=True):
+    assert_allclose(moment.numpy(), expected.numpy(), rtol=1e-3, atol=1e-5)
