@@ -291,7 +291,7 @@ def run_group(
 ) -> list[str]:
     """run_forked() and check_ranks(). backend: of torch's default process group, which exists during body(comm)."""
     with tempfile.TemporaryDirectory(prefix="pycoll-test-") as folder:
-        rank = functools.partial(_in_process_group, backend, folder, body, killed) if backend else body
+        rank = functools.partial(_in_process_group, backend, folder, body) if backend else body
         return check_ranks(run_forked(size, rank, *limits, **options), killed)
 
 
@@ -302,17 +302,16 @@ def check_ranks(outcomes: list[Outcome], killed: Collection[int] = ()) -> list[s
     return [each.output for rank, each in enumerate(outcomes) if rank not in killed]
 
 
-def _in_process_group(backend: str, folder: str, body: Any, killed: Collection[int], comm: pycoll.Communicator) -> None:
-    """Gloo fails to connect to a rank that has left a new group already, so barriers surround the body."""
+def _in_process_group(backend: str, folder: str, body: Any, comm: pycoll.Communicator) -> None:
     import torch.distributed
 
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    if backend == "gloo":  # Gloo fails to connect if a rank has already returned from new_group(), and exited.
+        os.environ["TORCH_DIST_INIT_BARRIER"] = "1"
     torch.set_num_threads(1)
     torch.distributed.init_process_group(backend, f"file://{folder}/store", rank=comm.rank, world_size=comm.size)
-    comm.barrier()
+    comm.barrier()  # A rank with a short body would otherwise exit while others still start.
     body(comm)
-    if not killed:
-        comm.barrier()
     torch.distributed.destroy_process_group()
 
 
