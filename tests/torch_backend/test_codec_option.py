@@ -461,7 +461,7 @@ def test_replicas_may_have_different_numbers_of_micro_batches():
         assert model.bias.grad.to_local().eq(2).all()
         assert {state_of(model).state_dict()[key]["codec"] for key in ("auto", "replica_auto")} == {"int4", "elias:2"}
 
-    run((0, 1, 2, 3), body, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC="auto")
+    run((0, 1, 2, 3), body, "weights between hosts uncompressed", rate="none", PYCOLL_CODEC="auto", PYCOLL_SITE="all")
 
 
 def test_auto_compresses_gradients_that_are_reduced_in_float64():

@@ -33,6 +33,8 @@ CABLE = "10.231.1.1"  # rank 0's address on eth1
 def job(monkeypatch):
     monkeypatch.setenv("PYCOLL_SECRET", "the same long secret on all hosts")
     monkeypatch.setenv("PYCOLL_HEARTBEAT", str(DEADLINE))
+    # The processors limit these links, so under load a search for sites would find unequal rates, and log that.
+    monkeypatch.setenv("PYCOLL_SITE", "all")
 
 
 def on(hosts, host, script):
