@@ -1,4 +1,4 @@
-"""Falls back to the TCP rendezvous for ranks that an MPI launcher has started, but whose MPI pycoll cannot load.
+"""Falls back to the TCP rendezvous for ranks that an MPI launcher has started, but that cannot use its MPI.
 
 It also warns when a job leaves a fast network unused, for this or any other reason.
 """
@@ -28,6 +28,11 @@ def why_no_mpi(settings: Settings) -> str:
     """
     if settings.transport != "mpi" and mpi_task.is_used_up():
         return "a forked process has initialized MPI in this one's place; set PYCOLL_TRANSPORT=tcp in that process"
+    if mpi_task.lacks_pmi():
+        why = "MPICH cannot run in a child process; call init() in the process that the launcher has started"
+        if settings.transport == "mpi":
+            raise TransportError(f"init: {why}")
+        return why
     try:
         launcher.load_mpi()
     except TransportError as error:

@@ -3,9 +3,9 @@
 A task can initialize MPI only once: a second attempt may hang, under any MPI. Scripts fork to run trials or retries one
 after another, so a forked child leaves a marker file, which tells the task's later processes not to use MPI.
 
-The child needs PMIx or must be a fork, torchrun must have no --max-restarts, and the parent must not have loaded MPI.
-PYCOLL_TRANSPORT=mpi skips these checks. A fork under `pycoll run` gets no MPI with --ulfm off or --transport tcp, or if
-MPICH spans several hosts.
+The child needs the task's connection to the launcher. Unless PYCOLL_TRANSPORT is mpi, torchrun must also have no
+--max-restarts, and the parent must not have loaded MPI. A fork under `pycoll run` gets no MPI with --ulfm off or
+--transport tcp, or if MPICH spans several hosts.
 """
 
 import os
@@ -26,15 +26,29 @@ def can_start_mpi(transport: str) -> bool:
     # A fork may be terminated before it finalizes MPI, as a pool's workers are, and that must not abort the job.
     if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and _launcher_tolerates_failures()):
         return False
+    if lacks_pmi() or not any(name.startswith(("PMI_FD", "PMIX_SERVER_URI")) for name in env):
+        return False
     with suppress(OSError):
-        parent = next(ancestors.ancestors())
-        if fd := env.get("PMI_FD"):  # PMIx has an address, but PMI only this descriptor, which a fork inherits.
-            is_connected = ancestors.is_fork() and (parent / "fd" / fd).samefile(f"/proc/self/fd/{fd}")
-            is_connected = is_connected and (parent / "fd" / fd).is_socket()
-        else:
-            is_connected = any(name.startswith("PMIX_SERVER_URI") for name in env)
-        return is_connected and b"/libmpi" not in (parent / "maps").read_bytes()
+        return b"/libmpi" not in (next(ancestors.ancestors()) / "maps").read_bytes()
     return False
+
+
+def lacks_pmi() -> bool:
+    """Whether this is a child process that cannot use its task's PMI connection, by which MPICH reaches the launcher.
+
+    PMIx has an address, but PMI only a file descriptor. In a child that has not inherited it, MPICH would write to
+    whichever file has that number.
+    """
+    if not (fd := os.environ.get("PMI_FD")) or launcher.is_mpi_running() or not ancestors.is_child_of_script():
+        return False
+    # MPICH finalizes PMI in a C exit handler, which a fork does not run. mpirun would then kill all tasks when the
+    # first one exits, and might still return 0.
+    if ancestors.is_fork() and not _launcher_tolerates_failures():
+        return True
+    with suppress(OSError):
+        parents = next(ancestors.ancestors()) / "fd" / fd
+        return not (parents.is_socket() and parents.samefile(f"/proc/self/fd/{fd}"))
+    return True
 
 
 def mark_used() -> None:
@@ -63,4 +77,5 @@ def _marker_file() -> Path | None:
 
 def _launcher_tolerates_failures() -> bool:
     ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
-    return ulfm == "1" or ("PYCOLL_RUN_DIR" in os.environ and ulfm != "0")
+    by_pycoll_run = "PYCOLL_RUN_DIR" in os.environ and ancestors.TASK not in os.environ  # It has started mpirun.
+    return ulfm == "1" or (by_pycoll_run and ulfm != "0")

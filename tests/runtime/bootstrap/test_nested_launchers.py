@@ -106,11 +106,40 @@ def test_a_forked_rank_has_mpi_and_later_processes_still_meet(crashes, tmp_path)
     assert done.ok and sorted(done.stdout.splitlines()) == ["2 by MPI"] * 2 + ["2 without"] * 4, done
 
 
+PARENT = f"""{SUM}
+import time
+if sys.argv[1] == "child":
+    add()
+elif __name__ == "__main__":
+    if sys.argv[1] == "subprocess":
+        subprocess.run([sys.executable, __file__, "child"])
+    else:
+        (child := multiprocessing.get_context(sys.argv[1]).Process(target=add)).start()
+        child.join()
+    time.sleep(0.5 * pycoll.runtime.environment.launcher.mpi_rank())  # One task outlives the other.
+    os.write(1, b"saved\\n")
+"""
+
+
 @pytest.mark.mpi
 @pytest.mark.cold
-def test_a_forked_rank_finalizes_mpi_as_mpirun_demands():
-    done = run_ranks("-c", 2, "mpi", [f"{SUM}fork()"], env=ENV)
-    assert done.ok and done.stdout.splitlines() == ["2 by MPI"] * 2, done
+@pytest.mark.parametrize("start", ["fork", "forkserver", "spawn", "subprocess"])
+def test_tasks_go_on_after_their_children_were_the_ranks(start, tmp_path):
+    (script := tmp_path / "parent.py").write_text(PARENT)
+    done = run_ranks(script, 2, "mpi", [start], env=ENV)
+    summed = "2 by MPI" if mpi_kind() == "openmpi" else "2 without"
+    assert done.ok and sorted(done.stdout.splitlines()) == [summed] * 2 + ["saved"] * 2, done
+
+
+@pytest.mark.mpi
+@pytest.mark.cold
+@pytest.mark.parametrize("start", ["fork", "spawn"])
+def test_children_that_demand_mpi_get_it_or_a_clear_error(start, tmp_path):
+    (script := tmp_path / "parent.py").write_text(PARENT)
+    done = run_ranks(script, 2, "mpi", [start], env=ENV | {"PYCOLL_TRANSPORT": "mpi"})
+    sums, errors = (2, 0) if mpi_kind() == "openmpi" else (0, 2)
+    assert done.ok and sorted(done.stdout.splitlines()) == ["2 by MPI"] * sums + ["saved"] * 2, done
+    assert done.stderr.count("init: MPICH cannot run in a child process") == errors, done
 
 
 @pytest.mark.slow
