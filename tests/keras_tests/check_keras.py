@@ -114,7 +114,7 @@ def test_the_guides_lines_train_one_model(backend):
     run(backend, 2, RANKS.with_name("guide.py"), PYTHONPATH=WITH_SUPPORT)
 
 
-@pytest.mark.parametrize(("backend", "ranks"), [("torch", 3)] if IS_QUICK else itertools.product(BACKENDS, (2, 3)))
+@pytest.mark.parametrize(("backend", "ranks"), [("torch", 3)] if IS_QUICK else [*itertools.product(BACKENDS, (2, 3))])
 def test_drawn_programs_equal_one_process(backend, ranks, tmp_path):
     count = 6 if IS_QUICK else 50
     first = (BACKENDS.index(backend) * 2 + ranks - 2) * 50

@@ -14,6 +14,12 @@ def new_model():
     return keras.Sequential([keras.Input((8,)), keras.layers.Dense(1, kernel_initializer="zeros")])
 
 
+def momentums_of(model):
+    momentums = [each.numpy() for each in model.optimizer.variables if each.name.endswith("_momentum")]
+    assert len(momentums) == len(model.weights)
+    return momentums
+
+
 # Each rank's share of the data repeats one sample, so shuffling changes nothing.
 samples = np.random.default_rng(0).standard_normal((pycoll.init().size, 8), np.float32)
 x = np.tile(samples, (STEPS * KERAS_BATCH, 1))
@@ -30,5 +36,6 @@ for weights, expected in zip(model.get_weights(), alone.get_weights(), strict=Tr
     assert_array_equal(weights, pycoll.init().broadcast_object(weights))
 
 # Adam's steps hardly depend on the gradients' scale, but its moments do.
-for moment, expected in zip(model.optimizer._momentums, alone.optimizer._momentums, strict=True):
-    assert_allclose(moment.numpy(), expected.numpy(), rtol=1e-3, atol=1e-5)
+# A sum in place of the mean would at least double them, and rounding stays far below the tolerance.
+for moment, expected in zip(momentums_of(model), momentums_of(alone), strict=True):
+    assert_allclose(moment, expected, rtol=1e-3, atol=1e-5)
