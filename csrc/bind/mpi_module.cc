@@ -190,7 +190,8 @@ PYBIND11_MODULE(PYCOLL_MODULE, m) {
       .def("close", &MpiCollectives::close, py::arg("has_failed"), unlocked);
   m.def("state", &mpi_state);
   m.def("initialize", &initialize_mpi, unlocked);
-  m.def("end_at_exit", &end_mpi_at_exit, py::arg("waits"), py::arg("seconds"), py::arg("warns"));
+  m.def("end_at_exit", &end_mpi_at_exit, py::arg("waits"), py::arg("seconds"), py::arg("warns"),
+        py::arg("must_finalize"));
   m.def("end", &end_mpi, unlocked);
   m.def("create_group", &create_group_in_time, py::arg("handle"), py::arg("ranks"), py::arg("tag"), py::arg("seconds"),
         unlocked);

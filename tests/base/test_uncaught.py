@@ -73,3 +73,27 @@ def test_a_handled_exception_does_not_fail_a_job_of_mpirun(tmp_path):
     (tmp_path / "rank.py").write_text("import pycoll\npycoll.init().barrier()\n" + CONSOLE)
     done = run_ranks(tmp_path / "rank.py", 2, "mpi")
     assert done.ok, done
+
+
+# The launcher is paused until both ranks have exited, so it may see the end of the healthy rank first.
+FAILS_UNSEEN = """
+import atexit, os, signal, subprocess, time, pycoll
+def pause_launcher():
+    time.sleep(0.2)  # It forwards the traceback first.
+    subprocess.Popen(["sh", "-c", f"sleep 2; kill -CONT {os.getppid()}"])
+    os.kill(os.getppid(), signal.SIGSTOP)
+comm = pycoll.init()
+comm.barrier()
+comm.close()
+if comm.rank == 1:
+    atexit.register(pause_launcher)
+    raise KeyError
+"""
+
+
+@pytest.mark.quick
+@pytest.mark.mpi
+@pytest.mark.skipif(not available("mpi"), reason="no mpirun")
+def test_an_uncaught_exception_fails_a_job_of_mpirun():
+    done = run_ranks("-c", 2, "mpi", [FAILS_UNSEEN], env={"PYCOLL_LOG": "error"})
+    assert done.returncode and not done.timed_out and "KeyError" in done.stderr, done

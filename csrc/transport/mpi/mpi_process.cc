@@ -26,7 +26,7 @@ struct MpiProcess {
   std::atomic<int> making{0};         // threads that are inside create_group()
   std::atomic<bool> owns_mpi{false};  // pycoll has initialized it
   double seconds = 0;
-  bool waits = true, warns = true;
+  bool waits = true, warns = true, must_finalize = false;
 };
 
 // Never destroyed, because it is used while the process exits.
@@ -78,6 +78,14 @@ bool end_links() {
     std::fprintf(stderr, "pycoll: %s, so MPI_Finalize is skipped\n", obstacle.c_str());
   for (MpiLink* const link : all) link->stop();
   return state.waits && obstacle.empty();
+}
+
+void handle_exit(int code, void*) {
+  const MpiProcess& state = process();
+  end_mpi();
+  if (code != 0 || !state.must_finalize || !state.owns_mpi || state.birth.in_fork() || mpi_state().is_finalized) return;
+  std::fflush(nullptr);
+  _exit(1);
 }
 
 // A program that ignores the thread level calls MPI on its first thread, so a funneled poll is safe while that waits.
@@ -135,11 +143,12 @@ void end_mpi() {
 }
 
 // Registered this late, the handler runs before the destructors of any library's static objects.
-void end_mpi_at_exit(bool waits, double seconds, bool warns) {
+void end_mpi_at_exit(bool waits, double seconds, bool warns, bool must_finalize) {
   process().waits = waits;
   process().seconds = seconds;
   process().warns = warns;
-  std::atexit(end_mpi);
+  process().must_finalize = must_finalize;
+  on_exit(handle_exit, nullptr);
 }
 
 // MPI has no form of this call with a deadline, so a thread makes it, and is abandoned if the wait is interrupted.

@@ -22,9 +22,9 @@ void initialize_mpi();
 MpiLink* add_link(MPI_Comm comm, liveness::Timeouts timeouts);
 // Registers an exit handler that, after Python has ended, waits for the other ranks and finalizes MPI within `seconds`
 // if pycoll has initialized it. Until then destructors and exit handlers can use MPI, and mpi4py can abort the job.
-// Without `waits` it does neither.
-void end_mpi_at_exit(bool waits, double seconds, bool warns);
-// Runs the handler of end_mpi_at_exit() now, for a process that leaves by _exit().
+// Without `waits` it does neither. With `must_finalize`, exit code 0 becomes 1 if MPI_Finalize is skipped.
+void end_mpi_at_exit(bool waits, double seconds, bool warns, bool must_finalize);
+// Waits and finalizes as end_mpi_at_exit() has specified, but now, for a process that leaves by _exit().
 void end_mpi();
 
 // Creates a communicator of some ranks of `parent`, in the order given. Only these ranks call it. check_abort() is

@@ -292,15 +292,21 @@ def link_of(mpi: Any, handle: int, settings: Settings) -> Any:
     return next((link for link in known if link.covers(handle)), None) or _new_link(mpi, handle, settings)
 
 
+def tolerates_failures() -> bool:
+    """Whether mpirun leaves the other ranks alive when one fails. `pycoll run` tells it to, unless `--ulfm off`."""
+    ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
+    by_pycoll_run = "PYCOLL_RUN_DIR" in os.environ and ancestors.TASK not in os.environ
+    return ulfm == "1" or (by_pycoll_run and ulfm != "0")
+
+
 def warn_of_fatal_losses() -> None:
     """Warns if the launcher aborts all ranks when one is lost, so that survivors cannot continue."""
-    ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
-    if "PYCOLL_RUN_DIR" in os.environ and ulfm != "0":  # `pycoll run` tells an MPI not to, unless `--ulfm off`.
+    if "PYCOLL_RUN_DIR" in os.environ and tolerates_failures():
         return
     by_mpi = mpi_launcher()
     if by_torchrun():
         starter = "torchrun"
-    elif by_mpi and not (_link.survives_deaths if _link else ulfm == "1"):
+    elif by_mpi and not (_link.survives_deaths if _link else tolerates_failures()):
         starter = f"{by_mpi}'s mpirun"
     else:
         return
@@ -325,7 +331,9 @@ def finalize(healthy: bool, failed: bool) -> None:
     """
     if _is_mpi_initialized:
         warns = not (failed or _has_lost_ranks) and log.isEnabledFor(logging.WARNING)
-        load_mpi().end_at_exit(healthy and not _has_incomplete_link, _finalize_seconds, warns)
+        # MPICH's mpirun kills all ranks when one exits without finalizing, and returns its code, even if that is 0.
+        must_finalize = "MPI_LOCALNRANKS" in os.environ and not (tolerates_failures() or _has_lost_ranks)
+        load_mpi().end_at_exit(healthy and not _has_incomplete_link, _finalize_seconds, warns, must_finalize)
 
 
 def finalize_in_fork(healthy: bool, failed: bool) -> None:

@@ -24,7 +24,7 @@ def can_start_mpi(transport: str) -> bool:
     if is_used_up() or env.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
         return False
     # A fork may be terminated before it finalizes MPI, as a pool's workers are, and that must not abort the job.
-    if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and _launcher_tolerates_failures()):
+    if ancestors.is_fork() and not (transport != "tcp" and _marker_file() and launcher.tolerates_failures()):
         return False
     if lacks_pmi() or not any(name.startswith(("PMI_FD", "PMIX_SERVER_URI")) for name in env):
         return False
@@ -43,7 +43,7 @@ def lacks_pmi() -> bool:
         return False
     # MPICH finalizes PMI in a C exit handler, which a fork does not run. mpirun would then kill all tasks when the
     # first one exits, and might still return 0.
-    if ancestors.is_fork() and not _launcher_tolerates_failures():
+    if ancestors.is_fork() and not launcher.tolerates_failures():
         return True
     with suppress(OSError):
         parents = next(ancestors.ancestors()) / "fd" / fd
@@ -73,9 +73,3 @@ def _marker_file() -> Path | None:
     folder = os.environ.get("PMIX_SERVER_TMPDIR") or os.environ.get("PYCOLL_RUN_DIR", "")
     name = f"pycoll-mpi.{os.environ.get('PMIX_NAMESPACE', '')}.{launcher.mpi_rank()}"
     return Path(folder, name) if os.access(folder, os.W_OK) else None
-
-
-def _launcher_tolerates_failures() -> bool:
-    ulfm = os.environ.get("OMPI_MCA_mpi_ft_enable")  # noqa: SIM112
-    by_pycoll_run = "PYCOLL_RUN_DIR" in os.environ and ancestors.TASK not in os.environ  # It has started mpirun.
-    return ulfm == "1" or (by_pycoll_run and ulfm != "0")
