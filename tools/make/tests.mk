@@ -26,12 +26,16 @@ mpich-test: $(OPENMPI)/build $(OPENMPI)/test ## the tests that start ranks by MP
 # because MVAPICH needs a newer OpenSSL than the system's Python may have loaded.
 MPIS := $(patsubst requirements/mpis/%.txt,.venvs/mpis/%/pycoll.stamp,$(wildcard requirements/mpis/*.txt))
 INTEL_MPI := impi-rt==2021.19.0 impi-devel==2021.19.0
+# conda-forge has no h5py with MPI for this Python.
+build_parallel_h5py = HDF5_MPI=ON HDF5_DIR="$(CURDIR)/$(1)" CC="$(CURDIR)/$(1)/bin/mpicc" MPICH_CC=cc \
+  $(call INSTALL,$(1)) --no-deps --no-cache-dir --root-user-action ignore --no-binary h5py h5py
 .venvs/mpis/%/pycoll.stamp: requirements/mpis/%.txt | $(OPENMPI)/setup
 	@command -v micromamba >/dev/null || { echo "make mpi-test needs micromamba in PATH" >&2; exit 1; }
 	rm -rf $(@D)
 	micromamba create -qy -p "$(CURDIR)/$(@D)" --override-channels -c conda-forge -f $< \
 	  python=$$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_python_version())')
 	$(if $(filter intel%,$*),$(call INSTALL,$(@D)) --no-deps --root-user-action ignore $(INTEL_MPI))
+	$(if $(filter petsc,$*),$(call build_parallel_h5py,$(@D)))
 	$(call layer_on_venv,$(@D))
 	touch $@
 
