@@ -46,6 +46,17 @@ class LowRankArrays {
     return array.is_none() ? Buffer{} : borrow(array, bucket_.residual_count(), Access::write);
   }
 
+  // Borrows an array for each matrix, with count_of(its shape) elements.
+  template <class Memory>
+  std::vector<Memory> for_matrices(const std::vector<Array>& given, auto count_of) {
+    const auto& shapes = bucket_.shapes();
+    PYCOLL_CHECK(given.size() == shapes.size(), kName, ": got ", given.size(), " arrays, wanted ", shapes.size());
+    const Access access = std::is_same_v<Memory, Buffer> ? Access::write : Access::read;
+    std::vector<Memory> all;
+    for (size_t i = 0; i < shapes.size(); ++i) all.push_back(borrow(given[i], count_of(shapes[i]), access));
+    return all;
+  }
+
   // Calls a method of the bucket without the GIL, on the stream that the arrays' library is using.
   void run(LowRankBucket& bucket, auto method, const auto&... arguments) const {
     const LowRankBucket::Context context{work_, device(), held_.front().stream().value_or(nullptr)};
@@ -61,6 +72,13 @@ class LowRankArrays {
   std::vector<Borrowed> held_;
   float* work_ = nullptr;
 };
+
+size_t matrix_count(const LowRankBucket::Shape& shape) {
+  return shape.rows * shape.columns;
+}
+size_t guess_count(const LowRankBucket::Shape& shape) {
+  return shape.rank * std::max(shape.rows, shape.columns);
+}
 
 // Each shape has the rows, the columns, the rank, and the first element in the residual.
 LowRankBucket make_bucket(const std::vector<std::array<size_t, 4>>& given, size_t residual_count, bool is_first_rule,
@@ -85,15 +103,12 @@ std::vector<std::array<size_t, 3>> offsets(const LowRankBucket& bucket) {
 void add_gradients(LowRankBucket& bucket, Array work, const std::vector<Array>& gradients, Array residual,
                    const std::vector<Array>& first_guesses) {
   const auto& shapes = bucket.shapes();
-  PYCOLL_CHECK(gradients.size() == shapes.size() && first_guesses.size() == shapes.size(), kName, ": got ",
-               gradients.size(), " arrays, wanted ", shapes.size());
+  PYCOLL_CHECK(first_guesses.size() == shapes.size(), kName, ": got ", first_guesses.size(), " guesses, wanted ",
+               shapes.size());
   LowRankArrays arrays(bucket, work);
-  std::vector<ConstBuffer> matrices;
+  const auto matrices = arrays.for_matrices<ConstBuffer>(gradients, matrix_count);
   std::vector<float*> guesses;
-  for (size_t i = 0; i < shapes.size(); ++i) {
-    matrices.push_back(arrays.borrow(gradients[i], shapes[i].rows * shapes[i].columns, Access::read));
-    guesses.push_back(arrays.take(first_guesses[i], shapes[i].rank * std::max(shapes[i].rows, shapes[i].columns)));
-  }
+  for (size_t i = 0; i < shapes.size(); ++i) guesses.push_back(arrays.take(first_guesses[i], guess_count(shapes[i])));
   arrays.run(bucket, &LowRankBucket::add_gradients, matrices, arrays.residual(residual), guesses);
 }
 
@@ -120,6 +135,32 @@ void make_guesses(LowRankBucket& bucket, Array work, Array means, Array residual
   arrays.run(bucket, &LowRankBucket::make_guesses, arrays.long_factors(means), arrays.residual(residual));
 }
 
+void multiply_short(LowRankBucket& bucket, Array work, const std::vector<Array>& gradients, Array residual,
+                    const std::vector<Array>& guesses, Array short_factors) {
+  LowRankArrays arrays(bucket, work);
+  const auto starts = arrays.for_matrices<ConstBuffer>(guesses, guess_count);
+  for (const ConstBuffer& guess : starts)
+    PYCOLL_CHECK(guess.dtype == DType::f32, kName, ": got factors of ", name_of(guess.dtype), ", wanted f32");
+  arrays.run(bucket, &LowRankBucket::multiply_short, arrays.for_matrices<ConstBuffer>(gradients, matrix_count),
+             arrays.residual(residual), starts, arrays.short_factors(short_factors));
+}
+
+void multiply_long(LowRankBucket& bucket, Array work, const std::vector<Array>& gradients, Array residual,
+                   Array projectors, Array long_factors) {
+  LowRankArrays arrays(bucket, work);
+  arrays.run(bucket, &LowRankBucket::multiply_long, arrays.for_matrices<ConstBuffer>(gradients, matrix_count),
+             arrays.residual(residual), arrays.short_factors(projectors), arrays.long_factors(long_factors));
+}
+
+void multiply_results(LowRankBucket& bucket, Array work, const std::vector<Array>& outs, Array residual, Array bases,
+                      Array means, Array corrections, float multiple) {
+  LowRankArrays arrays(bucket, work);
+  const LowRankBucket::Factors factors{arrays.short_factors(bases), arrays.long_factors(means),
+                                       arrays.long_factors(corrections)};
+  arrays.run(bucket, &LowRankBucket::multiply_results, arrays.for_matrices<Buffer>(outs, matrix_count),
+             arrays.residual(residual), factors, multiple);
+}
+
 }  // namespace
 }  // namespace factors
 
@@ -133,7 +174,10 @@ void bind_low_rank(py::module_& m) {
       .def("scale_short", &factors::scale_short)
       .def("orthonormalize", &factors::orthonormalize)
       .def("round_long", &factors::round_long)
-      .def("make_guesses", &factors::make_guesses);
+      .def("make_guesses", &factors::make_guesses)
+      .def("multiply_short", &factors::multiply_short)
+      .def("multiply_long", &factors::multiply_long)
+      .def("multiply_results", &factors::multiply_results);
 }
 
 }  // namespace pycoll::bind

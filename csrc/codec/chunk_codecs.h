@@ -7,6 +7,7 @@
 #include "core/scratch.h"
 #include "kernels/chunk_codec.h"
 #include "kernels/low_rank.h"
+#include "kernels/product.h"
 
 namespace pycoll::codec {
 
@@ -24,9 +25,10 @@ class ChunkCodecs {
   // Multiplies f32 or 16-bit floats by a factor in the device's memory. It costs nothing if that is 1, and 0 clears NaN
   // too.
   virtual void rescale(Buffer x, const float* factor) = 0;
-  // Runs one step of the low-rank codec. Unlike the other methods, it takes its stream as an argument.
+  // These run one step of the low-rank codec, and its products. Unlike the other methods, they take their stream.
   virtual void run_low_rank(kernels::low_rank::Step step, const kernels::low_rank::Bucket& bucket,
                             std::span<const kernels::low_rank::Matrix> matrices, DeviceRuntime::Stream stream) = 0;
+  virtual void multiply(std::span<const kernels::Product> products, DeviceRuntime::Stream stream) = 0;
 };
 
 // Returns the implementation. Raises DeviceError if none was set.

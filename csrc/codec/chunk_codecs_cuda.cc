@@ -42,6 +42,9 @@ class CudaChunkCodecs final : public ChunkCodecs {
                     std::span<const kernels::low_rank::Matrix> matrices, DeviceRuntime::Stream stream) override {
     kernels::cuda::run_low_rank(step, bucket, matrices, stream);
   }
+  void multiply(std::span<const kernels::Product> products, DeviceRuntime::Stream stream) override {
+    kernels::cuda::multiply(products, stream);
+  }
 };
 
 }  // namespace

@@ -23,6 +23,14 @@ kernels::low_rank::Matrix matrix_without_arrays(const LowRankBucket::Shape& shap
   return matrix;
 }
 
+using Transposed = kernels::Product::Transposed;
+
+void multiply(const LowRankBucket::Context& context, std::span<const kernels::Product> products) {
+  PYCOLL_CHECK(!context.device.is_host(), "allreduce with PowerSGD: got host memory for a device's products");
+  const OnDevice on(context.device);
+  chunk_codecs().multiply(products, context.stream);
+}
+
 }  // namespace
 
 LowRankBucket::LowRankBucket(std::vector<Shape> shapes, size_t residual_count, bool is_first_rule, float bound,
@@ -117,6 +125,69 @@ void LowRankBucket::make_guesses(const Context& context, float* means, Buffer re
   place_residual(residual);
   place(&Matrix::mean, means, &Offsets::long_factor);
   run(context, Step::weigh_long, Step::make_guess);
+}
+
+ConstBuffer LowRankBucket::factored(size_t i, std::span<const ConstBuffer> gradients, Buffer residual) const {
+  return residual.data ? residual[{shapes_[i].first, gradients[i].count}] : gradients[i];
+}
+
+void LowRankBucket::multiply_short(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
+                                   std::span<const ConstBuffer> guesses, float* short_factors) {
+  std::vector<kernels::Product> products;
+  for (const Matrix& m : matrices_) {
+    const ConstBuffer source = factored(m.number, gradients, residual);
+    products.push_back({.out = short_factors + offsets_[m.number].short_factor,
+                        .left = reinterpret_cast<const float*>(guesses[m.number].data),
+                        .right = source.data,
+                        .rows = m.rank,
+                        .inner = std::max(m.rows, m.columns),
+                        .columns = std::min(m.rows, m.columns),
+                        .transposed = m.rows < m.columns ? Transposed::right : Transposed::none,
+                        .right_format = format_of_matrix(source.dtype)});
+  }
+  multiply(context, products);
+}
+
+void LowRankBucket::multiply_long(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
+                                  const float* projectors, float* long_factors) {
+  std::vector<kernels::Product> products;
+  for (const Matrix& m : matrices_) {
+    const ConstBuffer source = factored(m.number, gradients, residual);
+    products.push_back({.out = long_factors + offsets_[m.number].long_factor,
+                        .left = projectors + offsets_[m.number].short_factor,
+                        .right = source.data,
+                        .rows = m.rank,
+                        .inner = std::min(m.rows, m.columns),
+                        .columns = std::max(m.rows, m.columns),
+                        .transposed = m.rows < m.columns ? Transposed::none : Transposed::right,
+                        .right_format = format_of_matrix(source.dtype)});
+  }
+  multiply(context, products);
+}
+
+void LowRankBucket::multiply_results(const Context& context, std::span<const Buffer> outs, Buffer residual,
+                                     Factors factors, float multiple) {
+  std::vector<kernels::Product> products;
+  for (const Matrix& m : matrices_) {
+    const Offsets& at = offsets_[m.number];
+    const auto add_product = [&](Buffer out, const float* long_factors, bool adds, float factor) {
+      const float *const basis = factors.bases + at.short_factor, *const other = long_factors + at.long_factor;
+      products.push_back({.out = out.data,
+                          .left = m.rows < m.columns ? basis : other,
+                          .right = m.rows < m.columns ? other : basis,
+                          .rows = m.rows,
+                          .inner = m.rank,
+                          .columns = m.columns,
+                          .transposed = Transposed::left,
+                          .out_format = format_of_matrix(out.dtype),
+                          .adds = adds,
+                          .factor = factor});
+    };
+    const Buffer out = outs[m.number];
+    add_product(out, factors.means, false, multiple);
+    if (residual.data) add_product(residual[{shapes_[m.number].first, out.count}], factors.corrections, true, 1);
+  }
+  multiply(context, products);
 }
 
 void LowRankBucket::run(const Context& context, Step first, Step last) const {

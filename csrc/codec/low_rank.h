@@ -1,11 +1,12 @@
 // The kernels of "lowrank" for the matrices of one bucket: where each lies in the bucket's flat arrays, and the order
-// of the steps. The caller allocates all arrays, and makes the matrix products and allreduces between these calls.
+// of the steps. The caller allocates all arrays, and makes the allreduces between these calls.
 #pragma once
 #include <span>
 #include <vector>
 
 #include "core/device_stream.h"
 #include "kernels/low_rank.h"
+#include "kernels/product.h"
 
 namespace pycoll::codec {
 
@@ -45,6 +46,18 @@ class LowRankBucket {
   void round_long(const Context& context, float* long_factors, float* errors, float* means);
   void make_guesses(const Context& context, float* means, Buffer residual);
 
+  // The products, only on a device: before scale_short(), after orthonormalize(), and after round_long(). They factor
+  // the residual, or the gradients if it has no data.
+  void multiply_short(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
+                      std::span<const ConstBuffer> guesses, float* short_factors);
+  void multiply_long(const Context& context, std::span<const ConstBuffer> gradients, Buffer residual,
+                     const float* projectors, float* long_factors);
+  struct Factors {
+    const float *bases, *means, *corrections;  // as orthonormalize() and round_long() leave them
+  };
+  void multiply_results(const Context& context, std::span<const Buffer> outs, Buffer residual, Factors factors,
+                        float multiple);
+
  private:
   using Matrix = kernels::low_rank::Matrix;
   using Step = kernels::low_rank::Step;
@@ -54,6 +67,7 @@ class LowRankBucket {
   void place(T* Matrix::* field, T* flat, size_t Offsets::* offset);
   void place_short(float* short_factors);
   void place_residual(Buffer residual);
+  ConstBuffer factored(size_t i, std::span<const ConstBuffer> gradients, Buffer residual) const;
   void run(const Context& context, Step first, Step last) const;
   void run_on_host(Step step) const;
 

@@ -1,4 +1,4 @@
-// All arithmetic of the codec "lowrank" except its four large matrix products, which are left to a BLAS.
+// All arithmetic of the codec "lowrank" except its four large matrix products: those of product.h, or of a CPU's BLAS.
 // pycoll/codec/low_rank.py has the order of the work, and docs/internals/compression.md the method.
 //
 // A matrix has a long and a short side, whichever of them its rows are. It is approximated by two factors of `rank`
@@ -62,8 +62,6 @@ struct Bucket {
 // The number of panels in the elimination. A task on a consumer GPU has two float64 cores, and only a panel's diagonal
 // block needs a single task. More panels would cost the host more in launches than they save.
 inline constexpr uint32_t kPanels = 3;
-
-inline constexpr size_t kMatricesOfLaunch = 32;  // This many fit the parameters of a CUDA kernel.
 
 size_t work_count(const Matrix& matrix);
 uint32_t tasks_of(Step step, const Bucket& bucket, const Matrix& matrix);

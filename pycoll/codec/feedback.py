@@ -45,6 +45,7 @@ class Feedback(_core.Feedback):
         self._recorded_report: dict[str, Any] | None = None
         self._rule = 0.0, 1.0
         self._low_rank_rule = FIRST_RULE  # It loses nothing, as direct calls promise. Optimizers choose their own.
+        self._low_rank_plan: Any = None
         self._unfactored: set[int] = set()  # "lowrank" sends these arrays of the list as it sends narrow ones.
         super().__init__(self.residual)
 

@@ -4,7 +4,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -12,7 +12,7 @@ from ..base.device_arrays import check_storage
 from ..errors import InvalidArgument
 from ..runtime.monitor.codec_span import CodecSpan, Phase
 from .codecs import Elias
-from .factored_bucket import FactoredBucket, Matrix
+from .factored_bucket import FactoredBucket, FactorPlan
 from .feedback import Feedback
 from .matrices import library_of, plain_arithmetic
 
@@ -39,6 +39,44 @@ def bits_of(bits: float, shape: tuple[int, int]) -> float:
     return FACTOR_CODEC.bits * (rank_within(bits, shape) * sum(shape) + min(shape))
 
 
+class _Request(NamedTuple):
+    """All that the plan of an allreduce depends on."""
+
+    codec: Any
+    shapes: tuple[tuple[int, ...], ...]
+    unfactored: frozenset[int]
+    rule: int
+    bound: float
+    encoders: int
+
+
+class _Plan:
+    """Which arrays of an allreduce are factored, and which are too narrow. The Feedback keeps it for the next step."""
+
+    def __init__(self, request: _Request) -> None:
+        codec, shapes, unfactored, rule, bound, encoders = self.request = request
+        self.offsets = [0, *itertools.accumulate(map(math.prod, shapes))]
+        ranks = [0 if i in unfactored else rank_within(codec.bits, shape) for i, shape in enumerate(shapes)]
+        self.factored = [i for i, rank in enumerate(ranks) if rank]
+        matrices = [(shapes[i][0], math.prod(shapes[i][1:]), ranks[i], self.offsets[i]) for i in self.factored]
+        self.factors = FactorPlan(matrices, self.offsets[-1], rule, _RESIDUAL_BOUND_FACTOR * bound, codec.seed, encoders)
+        #: Narrow neighbours share a call, since their residual is in one piece.
+        self.narrow: list[slice] = []
+        for is_factored, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
+            if not is_factored:
+                places = list(group)
+                self.narrow.append(slice(places[0], places[-1] + 1))
+
+    @staticmethod
+    def of(feedback: Feedback, codec: Any, arrays: list[Any], encoders: int) -> _Plan:
+        shapes, unfactored = tuple(array.shape for array in arrays), frozenset(feedback._unfactored)
+        request = _Request(codec, shapes, unfactored, feedback._low_rank_rule, feedback._rule[0], encoders)
+        plan: _Plan | None = feedback._low_rank_plan
+        if plan is None or plan.request != request:
+            plan = feedback._low_rank_plan = _Plan(request)
+        return plan
+
+
 class LowRankRun:
     """A pending low-rank allreduce, which sends each matrix as a short and a long factor.
 
@@ -61,49 +99,45 @@ class LowRankRun:
         self._seconds = {"encode": 0.0, "decode": 0.0}
         self._works_and_feedbacks: list[tuple[Any, Feedback]] = []
         self._is_long_sent = self._is_done = False
-        self._offsets = [0, *itertools.accumulate(math.prod(array.shape) for array in inputs)]
-        ranks = [0 if i in feedback._unfactored else rank_within(codec.bits, x.shape) for i, x in enumerate(inputs)]
-        self._factored_indices = [i for i, rank in enumerate(ranks) if rank]
+        self._plan = plan = _Plan.of(feedback, codec, inputs, encoders)
         self._bucket: FactoredBucket | None = None
-        if self._factored_indices:
+        if plan.factored:
             self._first_input = inputs[0]
-            matrices = [self._make_matrix(i, inputs[i], outputs[i], ranks[i]) for i in self._factored_indices]
-            rule, bound = feedback._low_rank_rule, _RESIDUAL_BOUND_FACTOR * feedback._rule[0]
+            gradients, outs = ([arrays[i] for i in plan.factored] for arrays in (inputs, outputs))
             with self._timed_phase("encode"):
-                self._bucket = FactoredBucket(matrices, residual, self._offsets[-1], rule, bound, codec.seed, encoders)
-                short = self._bucket.make_short()
+                self._bucket = FactoredBucket(plan.factors, gradients, outs, residual)
+                short = self._bucket.make_short(list(self._guesses(inputs[0])))
             self._start_allreduce(comm, short, Feedback())
-        for rank, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):
-            if not rank:  # Neighbours share a call, since their residual is in one piece.
-                places = list(group)
-                begin, end = places[0], places[-1] + 1
-                narrow = Feedback(
-                    residual=None if residual is None else residual[self._offsets[begin] : self._offsets[end]]
-                )
-                narrow._set_rule(*feedback._rule)
-                results = None if out is x else outputs[begin:end]
-                self._start_allreduce(
-                    comm, inputs[begin:end], narrow, codec=NARROW_CODEC, out=results, op=options["op"]
-                )
+        for arrays in plan.narrow:
+            elements = slice(plan.offsets[arrays.start], plan.offsets[arrays.stop])
+            narrow = Feedback(residual=None if residual is None else residual[elements])
+            narrow._set_rule(*feedback._rule)
+            results = None if out is x else outputs[arrays]
+            self._start_allreduce(comm, inputs[arrays], narrow, codec=NARROW_CODEC, out=results, op=options["op"])
 
     def __repr__(self) -> str:
         return f"<pycoll.Work of {self._codec!r}: {'done' if self._is_done else 'to be waited for'}>"
 
-    def _make_matrix(self, i: int, x: Any, out: Any, rank: int) -> Matrix:
-        x, out = (each if each.ndim == 2 else each.reshape(len(each), -1) for each in (x, out))
+    def _guesses(self, like: Any) -> Iterator[Any]:
+        """Yields each factored matrix's guess from the last step, or None if it has none of the right shape."""
         guesses = self._feedback.factors.get("q", ())
-        guess = guesses[i] if i < len(guesses) else None
-        if guess is None or tuple(guess.shape) != (rank, max(x.shape)):
-            guess = None
-        elif isinstance(x, np.ndarray):
-            guess = np.asarray(guess)
-        else:
-            guess = library_of(x).as_tensor(guess, device=x.device)  # A checkpoint's is NumPy's.
-        return Matrix(x, out, rank, self._offsets[i], guess)
+        for i, layout in zip(self._plan.factored, self._plan.factors.layouts, strict=True):
+            guess = guesses[i] if i < len(guesses) else None
+            if guess is None or tuple(guess.shape) != (layout.rank, layout.length):
+                yield None
+            elif isinstance(like, np.ndarray):
+                yield np.asarray(guess)
+            else:
+                yield library_of(like).as_tensor(guess, device=like.device).contiguous()  # A checkpoint's is NumPy's.
 
     def has_short(self) -> bool:
         """True if the all-reduce of the short factors has finished, so that send_long() would not block."""
         return not self._bucket or bool(self._works_and_feedbacks[0][0].done())
+
+    def has_long(self) -> bool:
+        """True if all all-reduces have finished, so that wait() would not block."""
+        is_sent = self._is_long_sent or not self._bucket
+        return is_sent and all(work.done() for work, _ in self._works_and_feedbacks)
 
     def send_long(self, comm: Any, timeout: float | None = None) -> None:
         """Starts the all-reduce of the long factors, unless it has started.
@@ -125,11 +159,11 @@ class LowRankRun:
         self.send_long(self._comm, timeout)
         for work, _ in self._works_and_feedbacks:
             work.wait(timeout)
-        guesses: list[Any] = [None] * (len(self._offsets) - 1)
+        guesses: list[Any] = [None] * len(self._plan.request.shapes)
         if self._bucket:
             with self._timed_phase("decode"):
                 found = self._bucket.finish(self._comm.size if self._options["op"] == "sum" else 1)
-            for i, guess in zip(self._factored_indices, found, strict=True):
+            for i, guess in zip(self._plan.factored, found, strict=True):
                 guesses[i] = guess
         self._feedback.factors = {"q": guesses}
         self._record_report()
@@ -156,7 +190,7 @@ class LowRankRun:
             report = {key: total + feedback.report[key] for key, total in report.items()}
         for phase, seconds in self._seconds.items():
             report[f"{phase}_seconds"] += seconds
-        self._feedback.note(report | {"kept": self._offsets[-1]})
+        self._feedback.note(report | {"kept": self._plan.offsets[-1]})
 
 
 def checked_arrays(rank: int, x: Any, out: Any, residual: Any) -> tuple[list[Any], list[Any], Any]:

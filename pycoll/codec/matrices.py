@@ -10,8 +10,7 @@ from typing import Any
 
 import numpy as np
 
-# Rows are processed in pieces of so many elements. A host's stay in its cache, and a GPU's save kernel launches.
-_HOST_PIECE_ELEMENTS, _DEVICE_PIECE_ELEMENTS = 1 << 20, 1 << 23
+_PIECE_ELEMENTS = 1 << 20  # Rows are processed in pieces that stay in the cache.
 _MIN_ROWS = 256  # Products over fewer rows are slow.
 
 
@@ -49,12 +48,12 @@ def empty(like: Any, *shape: int, dtype: str = "float32") -> Any:
 
 
 def matrix_in(flat: Any, first: int, rows: int, columns: int, *, is_transposed: bool = False) -> Any:
-    """Returns a rows x columns view of a flat array from element `first` on, or the transpose of that view.
+    """Returns a rows x columns view of a contiguous array from element `first` on, or the transpose of that view.
 
     With torch, this takes a single operation.
     """
     if isinstance(flat, np.ndarray):
-        matrix = flat[first : first + rows * columns].reshape(rows, columns)
+        matrix = flat.reshape(-1)[first : first + rows * columns].reshape(rows, columns)
         return matrix.T if is_transposed else matrix
     order = -1 if is_transposed else 1
     return flat.as_strided((rows, columns)[::order], (columns, 1)[::order], flat.storage_offset() + first)
@@ -68,7 +67,7 @@ def pieces(x: Any, rows: Any = None) -> Iterator[Any]:
     if rows is None and not isinstance(x, np.ndarray) and x.itemsize == 4:
         yield None
         return
-    step = max((_HOST_PIECE_ELEMENTS if is_on_host(x) else _DEVICE_PIECE_ELEMENTS) // x.shape[1], _MIN_ROWS)
+    step = max(_PIECE_ELEMENTS // x.shape[1], _MIN_ROWS)
     for begin in range(0, len(x if rows is None else rows), step):
         yield slice(begin, begin + step) if rows is None else rows[begin : begin + step]
 

@@ -83,6 +83,9 @@ class LateCodecs final : public codec::DeviceCodecs, public codec::ChunkCodecs {
                     std::span<const kernels::low_rank::Matrix>, DeviceRuntime::Stream) override {
     throw DeviceError("no collective makes factors");
   }
+  void multiply(std::span<const kernels::Product>, DeviceRuntime::Stream) override {
+    throw DeviceError("no collective makes factors");
+  }
   void sum_in_order(Buffer out, Buffer terms, const kernels::SumOrder& order, int divisor) override {
     device_.enqueue(current_stream(), [=] {
       const auto term = [&](size_t rank) { return host(terms[{rank * out.count, out.count}]); };

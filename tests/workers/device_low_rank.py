@@ -1,5 +1,7 @@
 """The kernels of "lowrank" on a GPU: the bits that ranks must agree on, and the launches of a step."""
 
+from functools import partial
+from itertools import accumulate
 from unittest.mock import patch
 
 import cuda_stand_in
@@ -12,6 +14,8 @@ from support.low_rank import bases_of, rounded_long
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import pycoll
+from pycoll.codec.factored_bucket import FIRST_RULE, FactorPlan
+from pycoll.codec.host_products import HostProducts
 from pycoll.training.gradients.auto import auto_codec
 from pycoll.training.gradients.auto.step_timer import StepTimer
 from pycoll.training.gradients.feedback_rule import encoding_for
@@ -31,6 +35,46 @@ def the_factors_of_the_last_product_have_the_bits_of_the_cpu():
     assert all(map(np.array_equal, bases_of(shorts, *ON_GPU), bases_of(shorts), strict=True))
     mean = numbers(2, 7, 700) * np.logspace(-30, 30, 700, dtype=np.float32)
     assert np.array_equal(rounded_long(mean, *ON_GPU), rounded_long(mean))
+
+
+@case
+def the_products_are_those_of_the_cpu():
+    """Operands are small integers, so no product rounds. The shapes have partial tiles, and some sums are split."""
+    rng = np.random.default_rng(0)
+    sizes = [(70, 33, 5), (9, 1100, 9), (1030, 3, 2), (66, 67, 65)]
+    *firsts, count = accumulate((rows * columns for rows, columns, _ in sizes), initial=0)
+    plan = FactorPlan([(*size, first) for size, first in zip(sizes, firsts, strict=True)], count, FIRST_RULE, 0, 0, 2)
+
+    def integers(*shape, dtype=torch.float32):
+        return torch.from_numpy(rng.integers(-3, 4, shape)).to(dtype)
+
+    for dtype, kept in (torch.float32, torch.float32), (torch.bfloat16, None), (torch.float16, torch.bfloat16):
+        gradients = [integers(rows, columns, dtype=dtype) for rows, columns, _ in sizes]
+        guesses = [integers(layout.rank, layout.length) for layout in plan.layouts]
+        residual = kept and integers(count, dtype=kept)
+        bases, means, corrections = map(integers, (plan.short_count, plan.long_count, plan.long_count))
+        results = []
+        for device, products in ("cpu", HostProducts(plan.layouts)), ("cuda", plan.kernels):
+            move = partial(torch.Tensor.to, device=device, copy=True)
+            x, rest, work = list(map(move, gradients)), kept and move(residual), move(torch.ones(plan.work_count))
+            short, long = move(torch.zeros_like(bases)), move(torch.zeros_like(means))
+            products.multiply_short(work, x, rest, list(map(move, guesses)), short)
+            products.multiply_long(work, x, rest, move(bases), long)
+            products.multiply_results(work, x, rest, move(bases), move(means), move(corrections), 2)
+            results.append([each.cpu() for each in (short, long, *x, rest) if each is not None])
+        assert all(map(torch.equal, *results, strict=True)), dtype
+
+
+@case
+def the_last_product_is_exact_with_factors_of_any_size():
+    """Ranks with different GPUs agree only if tensor cores lose nothing of the longest sums of eight-bit factors."""
+    rows, columns, rank = 256, 256, 256
+    plan, rng = FactorPlan([(rows, columns, rank, 0)], rows * columns, FIRST_RULE, 0, 0, 2), np.random.default_rng(1)
+    basis, mean = (rng.integers(200, 256, (rank, 256)) * 2.0 ** rng.integers(-40, 40, 256) for _ in range(2))
+    bases = torch.tensor(np.append(basis, 0), dtype=torch.float32).cuda()
+    means, out = torch.tensor(mean, dtype=torch.float32).cuda(), torch.empty(rows, columns).cuda()
+    plan.kernels.multiply_results(torch.ones(plan.work_count).cuda(), [out], None, bases, means, means, 1)
+    assert np.array_equal(out.cpu().double().numpy(), mean.T @ basis)
 
 
 @case
@@ -65,16 +109,15 @@ class TorchKernels(TorchDispatchMode):
 
 
 @case
-def a_bucket_takes_19_kernels_and_each_matrix_four_products():
-    """bench/run.py gpu_step_cost counts as many at the shapes of real models."""
+def a_bucket_takes_the_same_kernels_for_any_number_of_matrices():
     if cuda_stand_in.has_gpu():
         return  # Only the mock counts launches.
-    for matrices, side in (1, 64), (3, 128):
-        given = [torch.randn(side, side).cuda() for _ in range(matrices)]
+    for sides in [64], [128, 64, 96]:
+        given = [torch.randn(side, side).cuda() for side in sides]
         feedback, before = pycoll.Feedback(given), runtime.launches()
         with TorchKernels() as kernels:
             pycoll.PowerSGD(bits=0.5).allreduce(Alone(), given, given, feedback, True, op="avg")
-        assert (runtime.launches() - before, kernels.count) == (19, 4 + 4 * matrices)
+        assert (runtime.launches() - before, kernels.count) == (22, 1)
 
 
 class Alone:

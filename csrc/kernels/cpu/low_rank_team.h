@@ -21,6 +21,16 @@ struct OneThread {
     for (size_t i = 0; i < count; ++i) body(i);
   }
 
+  struct Row {
+    size_t count;
+    void transform(auto load, auto store) const {
+      OneThread().each(count, [=](size_t i) { store(i, load(i)); });
+    }
+  };
+  void each_row(size_t rows, size_t count, auto body) {
+    for (size_t row = 0; row < rows; ++row) body(row, Row{count});
+  }
+
   template <class Op>
   typename Op::Type reduce(size_t count, Op, auto value) {
     constexpr size_t lanes = 32;  // It is the same for all widths, so that they round alike.

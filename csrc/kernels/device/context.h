@@ -14,12 +14,14 @@
 #define PYCOLL_FOR_BOTH _Pragma("nv_exec_check_disable")  // for templates that call host-only or device-only code
 #define PYCOLL_UNROLL _Pragma("unroll")                   // keeps arrays in registers
 #define PYCOLL_NO_UNROLL _Pragma("unroll 1")              // keeps the number of registers low
+#define PYCOLL_UNROLL_8 _Pragma("unroll 8")               // keeps the loads of a loop of any length in flight
 #else
 #define PYCOLL_DEVICE inline
 #define PYCOLL_IN_PLACE
 #define PYCOLL_FOR_BOTH
 #define PYCOLL_UNROLL
 #define PYCOLL_NO_UNROLL
+#define PYCOLL_UNROLL_8
 #endif
 
 namespace pycoll::kernels::device {

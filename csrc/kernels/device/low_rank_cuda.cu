@@ -1,93 +1,74 @@
 // Compiled with -fmad=false.
-//
-// Not yet run on a GPU: compiled only. Its speed is unmeasured.
 #include "kernels/device/low_rank_cuda.h"
 
 #include <cuda_runtime_api.h>
 
 #include <algorithm>
+#include <vector>
 
 #include "kernels/device/cuda_context.h"
+#include "kernels/device/low_rank_team.h"
+#include "kernels/device/product_body.h"
 #include "kernels/low_rank/steps.h"
 
 namespace pycoll::kernels::low_rank {
 namespace {
 
-// The team of kernels/low_rank/common.h on a block.
-template <class C>
-struct OneBlock {
-  C& on;
+// One kernel for several bodies, such as those of a bucket's matrices, with a block for each of their tasks.
+template <class Body>
+struct Group {
+  static constexpr uint32_t kResidentBlocks = Body::kResidentBlocks;
+  static constexpr size_t kMost = 4096 / (sizeof(Body) + 4);  // CUDA 12.0 allows 4 KiB of parameters.
 
-  PYCOLL_DEVICE void sync() { on.sync(); }
-
-  template <class Body>
-  PYCOLL_DEVICE void each(size_t count, const Body& body) {
-    for (size_t i = on.thread(); i < count; i += device::kThreads) body(i);
-  }
-
-  template <class Op, class Value>
-  PYCOLL_DEVICE typename Op::Type reduce(size_t count, Op, const Value& value) {
-    using T = typename Op::Type;
-    T total = 0;
-    for (size_t i = on.thread(); i < count; i += device::kThreads) total = Op::combine(total, value(i));
-    total = over_warp<Op>(total);
-    device::WarpTotals& totals = on.template shared<device::WarpTotals>();
-    if (device::lane(on) == 0) totals.of[device::warp(on)] = as<uint32_t>(total);
-    on.sync();
-    total = 0;
-    for (uint32_t warp = 0; warp < device::kWarps; ++warp) total = Op::combine(total, as<T>(totals.of[warp]));
-    on.sync();
-    return total;
-  }
-
-  template <class Op, class Value, class Done>
-  PYCOLL_DEVICE void reduce_rows(size_t rows, size_t count, Op, const Value& value, const Done& done) {
-    for (size_t row = device::warp(on); row < rows; row += device::kWarps) {
-      typename Op::Type total = 0;
-      for (size_t i = device::lane(on); i < count; i += device::kWarp) total = Op::combine(total, value(row, i));
-      total = over_warp<Op>(total);
-      if (device::lane(on) == 0) done(row, total);
-    }
-  }
-
-  template <class First, class Next, class Done>
-  PYCOLL_DEVICE void fold(size_t count, size_t terms, const First& first, const Next& next, const Done& done) {
-    for (size_t j = on.thread(); j < count; j += device::kThreads) {
-      auto total = first(j);
-      for (size_t k = 0; k < terms; ++k) total = next(total, k, j);
-      done(j, total);
-    }
-  }
-
- private:
-  template <class Op>
-  PYCOLL_DEVICE typename Op::Type over_warp(typename Op::Type total) {
-    for (uint32_t distance = 1; distance < device::kWarp; distance *= 2)
-      total = Op::combine(total, as<typename Op::Type>(on.shuffle(as<uint32_t>(total), device::lane(on) ^ distance)));
-    return total;
-  }
-};
-
-// The kernel of one step for several matrices, with one task per block.
-template <Step step>
-struct Launch {
-  // Indexed parameters take registers. Left to itself, ptxas spills some to fit one more block.
-  static constexpr uint32_t kResidentBlocks = 2;
-
-  Bucket bucket;
-  Matrix matrices[kMatricesOfLaunch];
-  uint32_t ends[kMatricesOfLaunch];  // the cumulative number of tasks up to each matrix
+  Body bodies[kMost];
+  uint32_t ends[kMost];  // the cumulative number of tasks up to each body
 
   template <class C>
   PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on) const {
     uint32_t place = 0;
     while (on.block() >= ends[place]) ++place;
-    OneBlock<C> team{on};
-    const Bucket shared = bucket;
-    const Matrix matrix = matrices[place];
-    run_step<step>(team, shared, matrix, on.block() - (place ? ends[place - 1] : 0));
+    bodies[place](on, on.block() - (place ? ends[place - 1] : 0));
   }
 };
+
+// Launches the bodies body_of(0) to body_of(count - 1).
+template <class BodyOf>
+void launch_groups(size_t count, const BodyOf& body_of, cuda::Stream stream) {
+  using Bodies = Group<decltype(body_of(0))>;
+  for (size_t first = 0; first < count; first += Bodies::kMost) {
+    Bodies group{};
+    uint32_t tasks = 0;
+    for (size_t i = 0; i < std::min(Bodies::kMost, count - first); ++i) {
+      group.bodies[i] = body_of(first + i);
+      group.ends[i] = tasks += group.bodies[i].tasks();
+    }
+    device::Machine(stream).run(tasks, group);
+  }
+}
+
+template <Step step>
+struct StepOfMatrix {
+  // Indexed parameters take registers. Left to itself, ptxas spills some to fit one more block.
+  static constexpr uint32_t kResidentBlocks = 2;
+  Bucket bucket;
+  Matrix matrix;
+
+  uint32_t tasks() const { return tasks_of(step, bucket, matrix); }
+  template <class C>
+  PYCOLL_DEVICE PYCOLL_IN_PLACE void operator()(C& on, uint32_t task) const {
+    OneBlock<C> team{on};
+    run_step<step>(team, Bucket(bucket), Matrix(matrix), task);
+  }
+};
+
+// Splits a product until it has enough blocks for any GPU, but no part is so short that adding the parts would count.
+device::product::Job split(const Product& product) {
+  constexpr uint32_t kEnoughBlocks = 512, kLeastTerms = 512;
+  device::product::Job job{product, nullptr, 0};
+  const uint32_t parts = std::max(std::min(kEnoughBlocks / job.tiles(), product.inner / kLeastTerms), 1u);
+  job.depth = uint32_t(round_up((product.inner + parts - 1) / parts, device::product::kDepth));
+  return job;
+}
 
 }  // namespace
 }  // namespace pycoll::kernels::low_rank
@@ -96,19 +77,24 @@ namespace pycoll::kernels::cuda {
 
 void run_low_rank(low_rank::Step step, const low_rank::Bucket& bucket, std::span<const low_rank::Matrix> matrices,
                   Stream stream) {
-  device::Machine machine(stream);
   low_rank::with_step(step, [&](auto constant) {
-    for (size_t first = 0; first < matrices.size(); first += low_rank::kMatricesOfLaunch) {
-      low_rank::Launch<decltype(constant)::value> launch{bucket, {}, {}};
-      static_assert(sizeof(launch) <= 4096, "what CUDA 12.0 allows the parameters of a kernel");
-      uint32_t tasks = 0;
-      for (size_t i = 0; i < std::min(low_rank::kMatricesOfLaunch, matrices.size() - first); ++i) {
-        launch.matrices[i] = matrices[first + i];
-        launch.ends[i] = tasks += low_rank::tasks_of(step, bucket, matrices[first + i]);
-      }
-      machine.run(tasks, launch);
-    }
+    using Body = low_rank::StepOfMatrix<decltype(constant)::value>;
+    low_rank::launch_groups(matrices.size(), [&](size_t i) { return Body{bucket, matrices[i]}; }, stream);
   });
+}
+
+void multiply(std::span<const Product> products, Stream stream) {
+  using device::product::AddParts, device::product::Job, device::product::MultiplyTile;
+  const auto floats_of = [](const Job& job) { return job.part_count() > 1 ? job.part_count() * job.count() : 0; };
+  std::vector<Job> jobs;
+  size_t floats = 0;
+  for (const Product& product : products) floats += floats_of(jobs.emplace_back(low_rank::split(product)));
+  const Temporary memory(floats * sizeof(float), stream);
+  auto* next = reinterpret_cast<float*>(memory.data());
+  for (Job& job : jobs)
+    if (floats_of(job)) job.parts = next, next += floats_of(job);
+  low_rank::launch_groups(jobs.size(), [&](size_t i) { return MultiplyTile{jobs[i]}; }, stream);
+  low_rank::launch_groups(jobs.size(), [&](size_t i) { return AddParts{jobs[i]}; }, stream);
 }
 
 }  // namespace pycoll::kernels::cuda

@@ -10,27 +10,25 @@ inline constexpr uint32_t kGramBits = 14;  // With these, f64 adds up the produc
 // This is added to the Gram matrix's diagonal, which has at least 2^26. It shrinks a row that depends on earlier ones.
 inline constexpr double kDamping = 0x1p10;
 
-// Rounds row k to integers. `projector` gets them transposed, so that multiply_rows() reads neighbours.
+// Rounds row k to integers.
 template <class Team>
 PYCOLL_DEVICE void round_short(Team& team, const Matrix& m, uint32_t k) {
-  const size_t width = short_side(m), rank = m.rank;
-  float *const row = m.short_factor + k * width, *const column = m.projector + k;
+  const size_t width = short_side(m);
+  float* const row = m.short_factor + k * width;
   const float unit =
       unit_for(team.reduce(width, Largest{}, [=](size_t i) { return magnitude_bits(row[i]); }), kGramBits);
-  team.each(width, [=](size_t i) { column[i * rank] = row[i] = whole(row[i] / unit); });
+  team.each(width, [=](size_t i) { row[i] = whole(row[i] / unit); });
 }
 
 // Computes row k of [G, I], where G is the Gram matrix. Only its upper triangle is needed.
 template <class Team>
 PYCOLL_DEVICE void multiply_rows(Team& team, const Matrix& m, uint32_t k) {
   const size_t width = short_side(m), rank = m.rank;
-  const float *const own = m.short_factor + k * width, *const others = m.projector;
+  const float* const own = m.short_factor + k * width;
   double* const row = m.system + k * 2 * rank;
-  const size_t count = (rank - k + 15) / 16 * 16, first = count < rank ? rank - count : 0;  // It fills whole vectors.
-  team.fold(
-      rank - first, width, [](size_t) { return 0.0; },
-      [=](double sum, size_t i, size_t j) { return sum + double(own[i]) * double(others[i * rank + first + j]); },
-      [=](size_t j, double sum) { row[first + j] = first + j == k ? sum + kDamping : sum; });
+  team.reduce_rows(
+      rank - k, width, Exact{}, [=](size_t below, size_t i) { return double(own[i]) * double(own[below * width + i]); },
+      [=](size_t below, double sum) { row[k + below] = below == 0 ? sum + kDamping : sum; });
   team.each(rank, [=](size_t j) { row[rank + j] = j == k ? 1.0 : 0.0; });
 }
 
@@ -128,12 +126,14 @@ PYCOLL_DEVICE void round_basis(Team& team, const Bucket& bucket, const Matrix& m
         growths[j] = shifts ? two_to_the(2 * shifts[j]) : 1.0f;
       });
   team.sync();
-  for (size_t k = 0; k < m.rank; ++k)
-    team.each(count, [=](size_t j) {
-      const float rounded = whole(basis[k * width + j] / units[j]) * units[j];
-      basis[k * width + j] = rounded * growths[j];
-      projector[k * width + j] = rounded / growths[j] * factor;
-    });
+  team.each_row(m.rank, count, [=](size_t k, auto elements) {
+    elements.transform([=](size_t j) { return basis[k * width + j]; },
+                       [=](size_t j, float value) {
+                         const float rounded = whole(value / units[j]) * units[j];
+                         basis[k * width + j] = rounded * growths[j];
+                         projector[k * width + j] = rounded / growths[j] * factor;
+                       });
+  });
   if (task == 0) team.each(1, [&](size_t) { work.scale() = scale; });
 }
 

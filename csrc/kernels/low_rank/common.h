@@ -1,13 +1,14 @@
 // What the bodies of kernels/low_rank.h share. Each is written once, for a team that works on one task: a block of CUDA
-// (device/low_rank_cuda.cu), or one thread of the CPU with its vector lanes (cpu/low_rank_team.h). A team has these:
+// (device/low_rank_team.h), or one thread of the CPU with its vector lanes (cpu/low_rank_team.h). A team has these:
 //
 //   each(count, body(i))
+//   each_row(rows, count, body(row, elements))                    elements.transform(load(i), store(i, loaded))
 //   reduce(count, Op, value(i))                                   Returns the result to all its threads.
 //   reduce_rows(rows, count, Op, value(row, i), done(row, total))
 //   fold(count, terms, first(j), next(total, k, j), done(j, total))   Each j takes its terms k in ascending order.
 //   sync()                                                        Its threads then see what all of them wrote.
 //
-// The order of a reduction differs between teams, so what all ranks must agree on reduces only by Largest.
+// The order of a reduction differs between teams, so what all ranks must agree on reduces only by Largest or Exact.
 // All is in an anonymous namespace; element.h explains why.
 #pragma once
 #include <cmath>
@@ -23,6 +24,11 @@ struct Total {
   using Type = float;
   PYCOLL_ELEMENT static float combine(float a, float b) { return a + b; }
 };
+// A sum of integers that is exact in any order.
+struct Exact {
+  using Type = double;
+  PYCOLL_ELEMENT static double combine(double a, double b) { return a + b; }
+};
 // The maximum of the bits of magnitudes, which order like the numbers, with NaN on top.
 struct Largest {
   using Type = uint32_t;
@@ -32,6 +38,15 @@ struct Largest {
 PYCOLL_ELEMENT uint32_t magnitude_bits(float x) {
   return as<uint32_t>(x) & 0x7fffffffu;
 }
+
+// Calls store(i, load(i)) for each i. Unlike each(), it lets a GPU's thread load several elements before it stores one.
+template <class Team, class Load, class Store>
+PYCOLL_DEVICE void transform(Team& team, size_t count, const Load& load, const Store& store) {
+  team.each_row(1, count, [&](size_t, auto elements) { elements.transform(load, store); });
+}
+struct TwoFloats {
+  float first, second;
+};
 
 inline constexpr float kTiny = 1e-30f;  // It stands in for a norm of zero.
 inline constexpr float kMostShift = 40;
@@ -57,8 +72,9 @@ struct Panel {
 };
 
 // Returns the rows per strip in passes over the gradient. Each strip has its own column sums, so their order is fixed.
+// A wide matrix needs no such sums, and has short strips so that they are many.
 PYCOLL_ELEMENT uint32_t strip_rows(const Matrix& m) {
-  return m.rows <= 32 * 512 ? 32 : (m.rows + 511) / 512;
+  return is_turned(m) ? 8 : m.rows <= 32 * 512 ? 32 : (m.rows + 511) / 512;
 }
 PYCOLL_ELEMENT uint32_t strips_of(const Matrix& m) {
   return (m.rows + strip_rows(m) - 1) / strip_rows(m);
@@ -133,7 +149,9 @@ PYCOLL_DEVICE float upper_quartile(Team& team, const float* values, size_t count
 template <class Team>
 PYCOLL_DEVICE void find_weights(Team& team, const float* squares, size_t count, float* weights) {
   const float limit = 64 * upper_quartile(team, squares, count);
-  team.each(count, [=](size_t i) { weights[i] = squares[i] > limit ? sqrtf(limit / squares[i]) : 1.0f; });
+  transform(
+      team, count, [=](size_t i) { return squares[i]; },
+      [=](size_t i, float square) { weights[i] = square > limit ? sqrtf(limit / square) : 1.0f; });
   team.sync();
 }
 

@@ -68,10 +68,12 @@ PYCOLL_DEVICE void decide(Team& team, const Bucket& bucket, const Matrix& m) {
     const float all_kept = team.reduce(m.rows, Total{}, [=](size_t i) { return kept[i]; });
     const bool is_within = all_kept <= bucket.bound * bucket.bound * total;
     const float negligible = is_first_rule ? HUGE_VALF : upper_quartile(team, squares, m.rows) / 256;
-    team.each(m.rows, [=](size_t i) {
-      const bool stays = is_within && (squares[i] != 0 || kept[i] > negligible);
-      flags[i] = squares[i] != 0 || stays ? 1.0f : 0.0f;
-      kept[i] = !stays && !holds && kept[i] != 0 ? 1.0f : 0.0f;
+    const auto norms_of = [=](size_t i) { return TwoFloats{squares[i], kept[i]}; };
+    transform(team, m.rows, norms_of, [=](size_t i, TwoFloats norms) {
+      const auto [fresh, old] = norms;
+      const bool stays = is_within && (fresh != 0 || old > negligible);
+      flags[i] = fresh != 0 || stays ? 1.0f : 0.0f;
+      kept[i] = !stays && !holds && old != 0 ? 1.0f : 0.0f;
     });
   } else {
     const bool has_residual = m.residual;
@@ -99,13 +101,14 @@ PYCOLL_DEVICE void add_gradient(Team& team, const Matrix& m, uint32_t task) {
   const size_t columns = m.columns;
   with_elements(m.x, m.x_format, 0, [&](auto x) {
     with_elements(m.residual, m.residual_format, 0, [&](auto residual) {
-      for (size_t row = strip.first; row < strip.first + strip.rows; ++row) {
-        const size_t first = row * columns;
+      team.each_row(strip.rows, columns, [&](size_t in_strip, auto elements) {
+        const size_t row = strip.first + in_strip, first = row * columns;
+        const auto store = [=](size_t i, float value) { residual.set(first + i, value); };
         if (work.spare()[row] != 0)
-          team.each(columns, [=](size_t i) { residual.set(first + i, x.get(first + i)); });
+          elements.transform([=](size_t i) { return x.get(first + i); }, store);
         else if (work.squares()[row] != 0)
-          team.each(columns, [=](size_t i) { residual.set(first + i, residual.get(first + i) + x.get(first + i)); });
-      }
+          elements.transform([=](size_t i) { return residual.get(first + i) + x.get(first + i); }, store);
+      });
     });
   });
 }

@@ -36,12 +36,14 @@ PYCOLL_DEVICE void round_long(Team& team, const Bucket& bucket, const Matrix& m,
       [=](float sum, size_t k, size_t j) { return sum + (mean[k * length + j] == 0 ? 1.0f : 0.0f); },
       [=](size_t j, float zeros) { flags[j] = zeros >= least_zeros ? 1.0f : 0.0f; });
   team.sync();
-  for (size_t k = 0; k < m.rank; ++k)
-    team.each(count, [=](size_t j) {
-      const size_t i = k * length + j;
-      own[i] = (error[i] * flags[j] - own[i]) * inverse;
-      error[i] = whole(mean[i] * inverse / units[j]) * units[j];
-    });
+  team.each_row(m.rank, count, [=](size_t k, auto elements) {
+    const size_t row = k * length;
+    elements.transform([=](size_t j) { return TwoFloats{error[row + j] * flags[j] - own[row + j], mean[row + j]}; },
+                       [=](size_t j, TwoFloats loaded) {
+                         own[row + j] = loaded.first * inverse;
+                         error[row + j] = whole(loaded.second * inverse / units[j]) * units[j];
+                       });
+  });
   team.sync();
   team.fold(
       count, m.rank, [](size_t) { return 0u; },
@@ -82,7 +84,9 @@ PYCOLL_DEVICE void make_guess(Team& team, const Bucket& bucket, const Matrix& m,
     const auto weighed = [=](size_t i) { return row[i] * weights[i]; };
     const float norm = sqrtf(team.reduce(length, Total{}, [=](size_t i) { return weighed(i) * weighed(i); }));
     const float divisor = norm < kTiny ? kTiny : norm;
-    team.each(length, [=](size_t i) { row[i] = weighed(i) / divisor * weights[i]; });
+    transform(
+        team, length, [=](size_t i) { return TwoFloats{weighed(i), weights[i]}; },
+        [=](size_t i, TwoFloats loaded) { row[i] = loaded.first / divisor * loaded.second; });
   }
   team.sync();
   add_sketch(team, bucket, m, k, weights);

@@ -22,7 +22,7 @@ from .bucket import Bucket
 from .compression import Compression
 from .layout import Layout, stored_shape
 from .overlap import BucketOverlap
-from .streams import on_stream, stream_of
+from .streams import beside_current, on_stream, stream_of
 from .zero_weights import Zeros, ZeroWeights, as_stored
 
 
@@ -86,10 +86,19 @@ class LowRankWork:
     def has_short(self) -> bool:
         return self.is_sent or self._run.has_short()
 
-    def send_long(self, duplicate: Channel | None) -> None:
+    def has_long(self) -> bool:
+        return isinstance(self._run, LowRankRun) and self._run.has_long()
+
+    def send_long(self, duplicate: Channel | None, stream: Any) -> None:
+        """Computes and sends the long factors. `stream` need wait for nothing but the short factors' all-reduce."""
+
+        def send() -> None:
+            with beside_current(stream):
+                self._run.send_long(duplicate or self._channel)
+
         if not self.is_sent:
             self.is_sent = True
-            self._run_keeping_error(lambda: self._run.send_long(duplicate or self._channel))
+            self._run_keeping_error(send)
 
     def finish(self) -> None:
         self._run_keeping_error(self._run.wait)

@@ -6,10 +6,14 @@ on a duplicate communicator, which has its own thread and stream:
 - every second GPU bucket, so that one bucket is encoded while another is sent;
 - the second all-reduce (long factors) of a low-rank codec, which each rank starts whenever its first has finished.
 
+On a GPU, the long factors are also computed on a stream of their own. The host is usually far ahead of the backward
+pass, so on its stream they could start only after all of it.
+
 Results do not depend on the communicator, since each call passes its own step and feedback.
 """
 
 import weakref
+from collections import deque
 from typing import Any
 
 from ...comm import Communicator
@@ -25,6 +29,7 @@ class BucketOverlap:
         self._codec = compression.codec if compression else None
         self._comm_and_duplicate: tuple[Communicator, Communicator] | None = None
         self._alternates_communicators = False
+        self._long_factor_stream: Any = None
         self.unfinished: list[Any] = []  # These are the LowRankWorks, in the order of their starts.
 
     def open(self, comm: Communicator, gradients: Any) -> None:
@@ -37,7 +42,10 @@ class BucketOverlap:
         codec = self._codec.at(0) or self._codec  # "auto" may have no codec yet.
         # PowerSGD with float32 factors encodes on the caller's stream, which no transfer holds up.
         if codec.has_encoded_factors or (gradients.is_cuda and not codec.needs_matrices):
+            from .streams import new_stream_for
+
             self._alternates_communicators = gradients.is_cuda
+            self._long_factor_stream = new_stream_for(gradients)
             self._comm_and_duplicate = comm, comm.dup()
             # Communicators close by themselves then.
             weakref.finalize(self, self._comm_and_duplicate[1].close).atexit = False
@@ -64,14 +72,18 @@ class BucketOverlap:
         for work in self.unfinished if self._comm_and_duplicate else ():
             if not work.has_short():
                 break
-            work.send_long(self._duplicate())
+            work.send_long(self._duplicate(), self._long_factor_stream)
 
     def finish(self) -> None:
         """Finishes all low-rank buckets. Earlier buckets' factors are multiplied while later ones are in flight."""
         works, self.unfinished = self.unfinished, []
+        sent: deque[Any] = deque()
         for work in works:
-            work.send_long(self._duplicate())
-        for work in works:
+            while sent and not work.has_short() and sent[0].has_long():
+                sent.popleft().finish()
+            work.send_long(self._duplicate(), self._long_factor_stream)
+            sent.append(work)
+        for work in sent:
             work.finish()
 
     def add_stats(self, stats: dict[str, Any]) -> dict[str, Any]:

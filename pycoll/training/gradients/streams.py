@@ -1,4 +1,4 @@
-"""Keeps a bucket's work on one CUDA stream."""
+"""The CUDA streams on which a bucket's work runs."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,6 +10,24 @@ import torch
 def stream_of(like: torch.Tensor) -> Any:
     """Returns the current stream of the tensor's GPU, or None on the CPU."""
     return torch.cuda.current_stream(like.device) if like.is_cuda else None
+
+
+def new_stream_for(like: torch.Tensor) -> Any:
+    """Returns a stream of the tensor's GPU for work that other ranks wait for, or None on the CPU."""
+    return torch.cuda.Stream(like.device, priority=-1) if like.is_cuda else None
+
+
+@contextmanager
+def beside_current(stream: Any) -> Iterator[None]:
+    """Runs the block on `stream`, which does not wait for the current stream. That stream's later work follows it."""
+    if stream is None:
+        yield
+        return
+    try:
+        with torch.cuda.stream(stream):
+            yield
+    finally:
+        torch.cuda.current_stream(stream.device).wait_stream(stream)
 
 
 @contextmanager

@@ -6,7 +6,7 @@ from typing import Any
 
 from .... import _core
 from ....codec import Codec
-from ....codec.factored_bucket import LATEST_RULE, FactoredBucket, Matrix
+from ....codec.factored_bucket import LATEST_RULE, FactoredBucket, FactorPlan
 from ....codec.matrices import plain_arithmetic
 
 _MAX_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to launch the kernels.
@@ -52,12 +52,12 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
     )
     with torch.no_grad(), plain_arithmetic(like):
         x = torch.arange(length * width, dtype=torch.float32, device=like.device).sin_().to(like.dtype)
-        residual, x = torch.zeros_like(x, dtype=torch.float32), x.view(length, width)
-        matrices = [Matrix(x, torch.empty_like(x), rank, 0, None)]
+        residual, out = torch.zeros_like(x, dtype=torch.float32), torch.empty_like(x)
+        plan = FactorPlan([(length, width, rank, 0)], x.numel(), LATEST_RULE, 4.0, 0, 2)
 
         def factor() -> None:
-            bucket = FactoredBucket(matrices, residual, x.numel(), LATEST_RULE, 4.0, 0, 2)
-            bucket.make_short()
+            bucket = FactoredBucket(plan, [x], [out], residual)
+            bucket.make_short([None])
             long, _, means = bucket.make_long()
             means.copy_(long)
             bucket.finish(1)
