@@ -1,6 +1,6 @@
 """Start-up hooks that activate pycoll in a JAX program that does not import it. See docs/reference/keras.md.
 
-Under `pycoll run` or PYCOLL_REPLACE_JAX, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize()
+Wherever pycoll may replace JAX's collectives, pycoll_jax.pth calls watch() when Python starts. JAX calls initialize()
 through an entry point. Both functions import pycoll only once it is needed.
 """
 
@@ -8,11 +8,13 @@ import os
 import sys
 
 from .import_hook import find_and_then
-from .state import at_exit, started, unbind, wants_encryption
+from .state import at_exit, forbids_plaintext, jax_option, started, unbind, wants_encryption
 
 TYPE_CHECKING = False  # To import typing would delay the start of every rank.
 if TYPE_CHECKING:
     from typing import Any
+
+_why_gloo_stays = "JAX has not called pycoll's plugin"
 
 
 def watch() -> None:
@@ -21,18 +23,30 @@ def watch() -> None:
 
 
 def initialize() -> None:
-    """Replaces JAX's collectives if PYCOLL_REPLACE_JAX is set. JAX calls this just before it makes its backends."""
-    if _is_replacement_enabled():
+    """Replaces JAX's collectives on CPUs, if the job calls for it. JAX calls this just before it makes its backends."""
+    global _why_gloo_stays
+    if jax_option() or (_must_encrypt() and sys.modules["jax"].distributed.is_initialized()):
         try:
             from pycoll.jax.replace import replace_gloo
 
-            replace_gloo()
+            _why_gloo_stays = replace_gloo()
         except Exception as error:
-            sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {error}\n")
+            _why_gloo_stays = str(error)
+            report(f"is set, but JAX keeps its own collectives: {error}")
+
+
+def report(words: str) -> None:
+    """Tells a user who has set PYCOLL_REPLACE_JAX what it has done."""
+    if jax_option():
+        sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX {words}\n")
+
+
+def _must_encrypt() -> bool:
+    return jax_option() is not False and forbids_plaintext()
 
 
 def _is_replacement_enabled() -> bool:
-    return os.environ.get("PYCOLL_REPLACE_JAX", "").strip().lower() not in ("", "0", "false", "off", "no")
+    return jax_option() or _must_encrypt()
 
 
 class _Finder:
@@ -80,6 +94,10 @@ class _Finder:
                 unbind()
                 if given.get("process_id") == 0 and wants_encryption():
                     sys.stderr.write("pycoll: JAX's own collectives are not encrypted; on CPUs, --replace-jax's are\n")
+            if _must_encrypt():
+                from pycoll.jax.plaintext import check_backends
+
+                check_backends(lambda: _why_gloo_stays)
             original(**given)
             started.update(given)
 

@@ -1,4 +1,4 @@
-"""An import hook that replaces Gloo with pycoll in a secure job, even if torch does not load pycoll's entry point.
+"""An import hook that replaces Gloo and NCCL in a secure job, even if torch does not load pycoll's entry point.
 
 torch loads no entry points before 2.5, or with TORCH_DEVICE_BACKEND_AUTOLOAD=0. If PYCOLL_SECURE or PYCOLL_IDENTITY is
 set, pycoll_secure.pth calls watch() when Python starts.
@@ -22,10 +22,10 @@ def watch() -> None:
 class _Finder:
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: Any = None) -> Any:
-        return find_and_then(_replace_gloo, cls, name, path, target) if name == "torch" else None
+        return find_and_then(_replace_backends, cls, name, path, target) if name == "torch" else None
 
 
-def _replace_gloo(_torch: Any) -> None:
-    from .torch import replace_gloo
+def _replace_backends(_torch: Any) -> None:
+    from .torch import replace_backends
 
-    replace_gloo()
+    replace_backends()

@@ -16,13 +16,16 @@ started: dict[str, Any] = {}
 at_exit: list[Any] = []
 #: What gloo_replaced_by() returns in a rank of that command, and in the rank's child processes.
 LAUNCHER = "pycoll run"
-_OFF_VALUES = ("0", "false", "off", "no")
+#: How messages name the option that keeps NCCL.
+KEEP_NCCL = "--keep-nccl or PYCOLL_KEEP_NCCL=1"
+_OFF_VALUES, _ON_VALUES = ("0", "false", "off", "no"), ("1", "true", "on", "yes")
+_MPI_VARIABLES = {"OMPI_COMM_WORLD_SIZE", "PMI_RANK", "PMIX_RANK"}
 
 
 def gloo_replaced_by() -> str:
     """Returns what makes pycoll replace Gloo in this process: an environment variable's name, or "pycoll run".
 
-    Returns "" if Gloo is not replaced.
+    Returns "" if Gloo is not replaced. Where it is, so is NCCL between machines, unless keeps_nccl().
     """
     if variable := secured_by():
         return variable
@@ -36,6 +39,27 @@ def gloo_replaced_by() -> str:
 def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:
     """Returns whether the user has asked to keep Gloo."""
     return _normalized_value("PYCOLL_REPLACE_GLOO", env) in _OFF_VALUES
+
+
+def keeps_nccl() -> bool:
+    """Returns whether the user trusts the network with NCCL: by its option, by PYCOLL_SECURE=0, or by choosing MPI."""
+    if _normalized_value("PYCOLL_KEEP_NCCL") in _ON_VALUES:
+        return True
+    return is_mpi_chosen() or (allows_plaintext() and not secured_by())
+
+
+def is_mpi_chosen() -> bool:
+    """Returns whether the user has started the job with an MPI launcher, and so trusts its network.
+
+    It returns False in a secure job, and if `pycoll run` has chosen that launcher.
+    """
+    return bool(os.environ.keys() & _MPI_VARIABLES) and not (secured_by() or _normalized_value("PYCOLL_RUN_NO_MPI"))
+
+
+def is_on_one_host(size: int | None = None) -> bool:
+    """Returns whether the launcher's variables show that all ranks, `size` of them if given, are on one host."""
+    everywhere = _normalized_value("WORLD_SIZE")
+    return bool(everywhere) and _normalized_value("LOCAL_WORLD_SIZE") == everywhere == str(size or everywhere)
 
 
 def secured_by(env: Mapping[str, str] = os.environ) -> str:
@@ -64,6 +88,16 @@ def wants_encryption() -> bool:
     is_loopback = env.get("MASTER_ADDR", "localhost").startswith(("localhost", "127.", "::1"))
     spans_hosts = env["LOCAL_WORLD_SIZE"] != size if "LOCAL_WORLD_SIZE" in env else size != "1" and not is_loopback
     return bool(secured_by()) or (spans_hosts and not allows_plaintext())
+
+
+def forbids_plaintext() -> bool:
+    """Returns whether the job may span hosts, and NCCL and JAX's own collectives must not carry its data there."""
+    return bool(gloo_replaced_by()) and wants_encryption() and not (is_on_one_host() or keeps_nccl())
+
+
+def jax_option() -> bool | None:
+    """Returns whether PYCOLL_REPLACE_JAX is on, or None if it is unset."""
+    return value not in _OFF_VALUES if (value := _normalized_value("PYCOLL_REPLACE_JAX")) else None
 
 
 def _normalized_value(name: str, env: Mapping[str, str] = os.environ) -> str:

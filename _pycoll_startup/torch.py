@@ -39,7 +39,7 @@ class _Plugins(dict[str, Any]):
 def register() -> None:
     """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed. Idempotent.
 
-    It also replaces Gloo if the environment asks for that, and applies PYCOLL_CODEC.
+    It also replaces Gloo and NCCL if the environment asks for that, and applies PYCOLL_CODEC.
     """
     import torch.distributed as dist
 
@@ -51,7 +51,7 @@ def register() -> None:
         with suppress(RuntimeError):  # Another package has the scheme.
             dist.register_rendezvous_handler("mpi", _mpi_rendezvous)
     if gloo_replaced_by():
-        replace_gloo()
+        replace_backends()
     if _is_encrypted:
         _warn_of_plaintext_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
@@ -61,27 +61,27 @@ def register() -> None:
 
 
 @functools.cache
-def replace_gloo() -> None:
-    """Patches torch, so that new Gloo process groups use pycoll whenever gloo_replaced_by() is not empty."""
+def replace_backends() -> None:
+    """Patches torch, so that pycoll takes the place of Gloo and NCCL whenever gloo_replaced_by() is not empty."""
     import torch.distributed as dist
 
     if dist.is_available():
-        from .replace_gloo import install
+        from .replace_backends import install
 
         install(_load_backend)
 
 
-def secure_gloo() -> None:
-    """Replaces Gloo with pycoll in a job whose secure mode was turned on only after `import torch`.
+def secure_backends() -> None:
+    """Replaces Gloo and NCCL in a job whose secure mode was turned on only after `import torch`.
 
-    Raises InvalidArgument if a Gloo process group exists already.
+    Raises InvalidArgument if one of their process groups exists already.
     """
     dist = sys.modules.get("torch.distributed")
-    if dist and dist.is_available() and not replace_gloo.cache_info().currsize:
-        from .replace_gloo import refuse_earlier_groups
+    if dist and dist.is_available() and not replace_backends.cache_info().currsize:
+        from .plaintext import refuse_earlier_groups
 
         refuse_earlier_groups()
-        replace_gloo()
+        replace_backends()
 
 
 def note_encryption() -> None:
@@ -97,7 +97,7 @@ def note_encryption() -> None:
 
 @functools.cache
 def _warn_of_plaintext_gloo() -> None:
-    from .replace_gloo import report_groups
+    from .plaintext import report_groups
 
     report_groups()
 

@@ -19,7 +19,7 @@ from ..errors import Error, MismatchError, Timeout
 from ..runtime.messages.agreement import describe
 from ..runtime.messages.requests import announce
 
-_REMEDY = "give all meshes all devices in one order, or unset PYCOLL_REPLACE_JAX"
+_REMEDY = "give all meshes all devices in one order, or set PYCOLL_REPLACE_JAX=0"
 
 
 class Groups:

@@ -1,12 +1,12 @@
-"""PYCOLL_REPLACE_JAX: decides whether pycoll can carry JAX's collectives on CPUs, and switches them over."""
+"""Decides whether pycoll can carry JAX's collectives on CPUs, and switches them over."""
 
 import importlib
 import os
 import re
-import sys
 
 import jax
 
+from _pycoll_startup.jax import report
 from _pycoll_startup.state import at_exit, started, unbind
 
 from ..comm.world import init
@@ -18,10 +18,10 @@ from .groups import Groups
 _COLLECTIVES_OPTION = "jax_cpu_collectives_implementation"
 
 
-def replace_gloo() -> None:
+def replace_gloo() -> str:
     """Switches JAX's CPU collectives to pycoll if it can. It must be called before JAX creates its backends.
 
-    Collective if JAX is distributed over the launcher's ranks.
+    Returns why it cannot, or "". Collective if JAX is distributed over the launcher's ranks.
     """
     replaces_jax()  # This raises if the variable is not a valid flag.
     if not jax.distributed.is_initialized():
@@ -44,8 +44,8 @@ def replace_gloo() -> None:
     if world.rank == 0 and reasons:
         _warn_gloo_kept(reasons[0])
     elif world.rank == 0:
-        sys.stderr.write("pycoll: PYCOLL_REPLACE_JAX is on: JAX's collectives on CPUs run over pycoll\n")
-    return None
+        report("is on: JAX's collectives on CPUs run over pycoll")
+    return reasons[0] if reasons else ""
 
 
 def _why_unsupported() -> str:
@@ -73,5 +73,6 @@ def _local_device_count() -> int:
     return int([1, *re.findall(r"xla_force_host_platform_device_count=['\"]?(\d+)", os.getenv("XLA_FLAGS", ""))][-1])
 
 
-def _warn_gloo_kept(why: str) -> None:
-    sys.stderr.write(f"pycoll: PYCOLL_REPLACE_JAX is set, but JAX keeps its own collectives: {why}\n")
+def _warn_gloo_kept(why: str) -> str:
+    report(f"is set, but JAX keeps its own collectives: {why}")
+    return why

@@ -11,7 +11,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
-from _pycoll_startup.replace_gloo import IN_PLACE_OF_GLOO
+from _pycoll_startup.plaintext import is_nccl
+from _pycoll_startup.replace_backends import InPlaceOf
 
 from ..base.threads import once
 from ..comm.internal import node_of
@@ -19,12 +20,13 @@ from ..errors import InvalidArgument
 from ..runtime.environment.settings import Settings
 from ..runtime.torch_internals.all_reduce import add_fast_path
 from ..runtime.torch_internals.dynamo import not_compiled, not_traced, on_methods
-from ..runtime.torch_internals.frames import messages_in_batch, named_backends
+from ..runtime.torch_internals.frames import group_in_making, messages_in_batch, named_backends
 from ..runtime.torch_internals.held_by_cpp import keep_work_of_join
 from .forms import FORMS
 from .gloo_ranks import GlooRanks
 from .group import ProcessGroup, make_group
 from .members import MemberLists, session_of, store_of
+from .nccl_replacement import NcclReplacement
 from .reconfigurable import ReconfigurableGroup
 from .reduce_op import NAMES
 
@@ -56,17 +58,24 @@ def create(options: Any, backend_options: Any = None) -> ProcessGroup:
         if isinstance(world, ProcessGroup):  # Another backend's has no session to tell old lists from new.
             check_peers = MemberLists(options.store, world.session, world.rank(), members).compare
             session = session_of(world.session, options.group_id, members)
-    rank, size, replaces_gloo = options.group_rank, options.group_size, backend_options is IN_PLACE_OF_GLOO
-    if replaces_gloo and not members:
+    rank, size = options.group_rank, options.group_size
+    replaces = backend_options.backend if isinstance(backend_options, InPlaceOf) else ""
+    if replaces == "gloo" and not members:
         check_peers = GlooRanks(store, rank, size).refuse
     group = make_group(
-        store, rank, size, timeout, options.group_id, members, check_peers, session=session, replaces_gloo=replaces_gloo
+        store, rank, size, timeout, options.group_id, members, check_peers, session=session, replaces=replaces
     )
-    if rank == 0 and not (members or replaces_gloo) and any(node_of(group.communicator)):  # Gloo's users expect TCP.
+    group.device_id = getattr(group_in_making(), "bound_device_id", None) or getattr(world, "device_id", None)
+    if is_nccl(replaces):
+        group = NcclReplacement(store, group)
+        if rank == 0 and not members:
+            group.report_fast_network()
+        return group
+    if rank == 0 and not (members or replaces) and any(node_of(group.communicator)):  # Gloo's users expect TCP.
         from ..runtime.environment.mpi_fallback import warn_of_slow_network  # Other ranks start without it.
 
         warn_of_slow_network(Settings.from_environment(timeout), group.communicator.transport)
-    others = _create_other_groups(options)
+    others = _create_other_groups(options, group.device_id)
     return RoutedGroup(store, group, others) if others else group
 
 
@@ -79,7 +88,7 @@ class RoutedGroup(ProcessGroup):
 
     def __init__(self, store: Any, group: ProcessGroup, others: Mapping[str, dist.ProcessGroup]) -> None:
         super().__init__(store, group.session, group.communicator, group.getGroupName())
-        self.others, self._backend_name = others, group._backend_name
+        self.others, self.replaces, self.device_id = others, group.replaces, group.device_id
         self._is_coalescing = False  # The caller has opened a batch itself.
         self._messages_left_in_batch = 0  # So many messages of a batch_isend_irecv() are still to come.
 
@@ -149,16 +158,19 @@ def _device_type_of(value: Any) -> str:
     return next(filter(None, map(_device_type_of, value)), "") if isinstance(value, (list, tuple)) else ""
 
 
-def _create_other_groups(options: Any) -> dict[str, dist.ProcessGroup]:
+def _create_other_groups(options: Any, device_id: torch.device | None) -> dict[str, dist.ProcessGroup]:
     """Creates a group of the same ranks for each other backend that the user named, such as "cuda:nccl".
 
     Returns the groups by device type.
     """
+    begun = group_in_making()
+    others: dict[str, dist.ProcessGroup] = {device.type: begun for device in getattr(begun, "_device_types", ())}
+    if others:  # torch has started the backends that were named first.
+        begun._set_group_name(options.group_id)
     devices: dict[str, list[str]] = {}
     for device, name in named_backends().items():
-        if name != "pycoll":
+        if name != "pycoll" and device not in others:
             devices.setdefault(name, []).append(device)
-    others: dict[str, dist.ProcessGroup] = {}
     for name, kinds in devices.items():
         group, _ = c10d._new_process_group_helper(
             options.group_size,
@@ -168,6 +180,7 @@ def _create_other_groups(options: Any) -> dict[str, dist.ProcessGroup]:
             options.store,
             group_name=f"{options.group_id}:{name}",
             timeout=options.timeout,
+            device_id=device_id if device_id and device_id.type in kinds else None,
         )
         others |= dict.fromkeys(kinds, group)
     return others

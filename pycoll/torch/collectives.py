@@ -17,7 +17,8 @@ from .work import Work
 class Collectives(Calls):
     """A mixin with torch's collectives, each of which checks its tensors and prepares the communicator's calls."""
 
-    _backend_name = "pycoll"  # It is "gloo" in a group that has taken Gloo's place.
+    #: The backend whose place the group has taken, such as "gloo" or "nccl", or "".
+    replaces = ""
 
     # ---- Reductions
 
@@ -168,9 +169,7 @@ class Collectives(Calls):
 
     def _gathered(self, output: torch.Tensor) -> Tensors:
         """Returns all_gather_single's result list: [output], or one chunk per rank if this group replaces Gloo."""
-        return (
-            list(output.detach().chunk(self._comm.size)) if self._backend_name == "gloo" and output.dim() else [output]
-        )
+        return list(output.detach().chunk(self._comm.size)) if self.replaces == "gloo" and output.dim() else [output]
 
     def all_gather_single_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         return self._run_allgather_singles("all_gather_into_tensor_coalesced", outputs, inputs, opts)

@@ -60,7 +60,7 @@ class Dispatching(Messages, operators.Dispatchable):
         A program written for another backend may run the collective between a forward and its backward pass, where a
         new version would make autograd raise.
         """
-        if self._backend_name == "gloo":
+        if self.replaces == "gloo":
             modes.increment_versions(tensors)
 
     def _kernel_of(self, name: str, arguments: list[Any]) -> Callable[..., Any]:

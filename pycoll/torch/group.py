@@ -9,7 +9,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from _pycoll_startup.state import LAUNCHER, gloo_replaced_by
+from _pycoll_startup.plaintext import is_nccl
+from _pycoll_startup.state import KEEP_NCCL, LAUNCHER, gloo_replaced_by
 
 from ..comm import Communicator
 from ..comm.closing import await_collectives
@@ -19,7 +20,7 @@ from ..errors import Timeout
 from ..runtime.bootstrap import group as bootstrap
 from ..runtime.bootstrap.mpi_link import mpi_link
 from ..runtime.bootstrap.store_rendezvous import rendezvous_for
-from ..runtime.environment import variables
+from ..runtime.environment import nccl, variables
 from ..runtime.environment.settings import Settings
 from ..runtime.torch_internals.dynamo import not_compiled, on_methods
 from ..runtime.torch_internals.frames import (
@@ -46,6 +47,8 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     session: an ID that is unique among all past and future groups. It prefixes this group's keys in the store.
     """
 
+    #: The script's device_id. It is not the bound device, with which torch would split the group to make a DeviceMesh.
+    device_id: torch.device | None = None
     _is_destroyed = False
 
     def __init__(self, store: Any, session: str, comm: Communicator, name: str = "") -> None:
@@ -74,7 +77,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         return "pycoll"  # After "gloo", DDP's logger would look for a backend in C++.
 
     def name(self) -> str:
-        return self._backend_name
+        return self.replaces or "pycoll"
 
     def getGroupName(self) -> str:
         return self._name
@@ -107,7 +110,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
 
     def _get_backend_name(self) -> str:
         # ShardedTensor takes every other name for a backend of CUDA devices.
-        return "gloo" if called_by_sharded_tensor() and not torch.cuda.is_initialized() else self._backend_name
+        return "gloo" if called_by_sharded_tensor() and not torch.cuda.is_initialized() else self.name()
 
     def get_group_store(self) -> Any:
         return self._store
@@ -116,6 +119,9 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     supports_splitting = supports_coalescing = supports_time_estimate = supports_shrinking = supports_reconfigure = (
         False
     )
+
+    def supports_tensor_alloc(self, device: Any) -> bool:
+        return False
 
     def _set_sequence_number_for_group(self) -> None:
         """Does nothing, since the communicator counts operations itself."""
@@ -135,10 +141,9 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         device_types: Any = None,
     ) -> ProcessGroup | None:
         """Creates a subgroup of `ranks`, in the given order. Collective over `ranks`; any other rank gets None."""
-        self._split_count += 1
+        name = self._name_of_split(ranks, group_name)
         if self._comm.rank not in ranks:
             return None
-        name = group_name or f"{self._name}:split:{self._split_count}:{'-'.join(map(str, ranks))}"
         part = make_group(
             dist.PrefixStore(f"{name}/", self._store),
             ranks.index(self._comm.rank),
@@ -146,10 +151,15 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
             as_seconds(timeout) if timeout else self._comm.timeout,
             name,
             [self._comm.world_rank(rank) for rank in ranks],
-            replaces_gloo=self._backend_name == "gloo",
+            replaces=self.replaces,
         )
         part.setGroupDesc(group_desc or "undefined")
         return part
+
+    def _name_of_split(self, ranks: list[int], given: str | None) -> str:
+        """Returns the next subgroup's name. All ranks of this group must call it for each split."""
+        self._split_count += 1
+        return given or f"{self._name}:split:{self._split_count}:{'-'.join(map(str, ranks))}"
 
     # ---- Timeouts
 
@@ -168,10 +178,10 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
     def shutdown(self) -> None:
         """Waits for pending operations, then leaves the group. Idempotent.
 
-        If it is called by destroy_process_group(), or the group replaces Gloo, a group that has not failed stays usable
-        until nothing refers to it any more, as with Gloo.
+        If it is called by destroy_process_group(), or the group replaces another backend, a group that has not failed
+        stays usable until nothing refers to it any more, as with Gloo.
         """
-        if self._comm.failed or not (self._backend_name == "gloo" or called_by_destroy()):
+        if self._comm.failed or not (self.replaces or called_by_destroy()):
             self._comm.close()
             return
         self._is_destroyed = True
@@ -209,7 +219,7 @@ def make_group(
     check_peers: Callable[[], None] | None = None,
     *,
     session: str = "",
-    replaces_gloo: bool = False,
+    replaces: str = "",
 ) -> ProcessGroup:
     """Creates a ProcessGroup of `size` ranks. Collective over those ranks.
 
@@ -218,29 +228,41 @@ def make_group(
     world_ranks: the members' global ranks, for messages; by default their ranks in the group.
     check_peers: called periodically while the rendezvous waits. It raises to abort the wait.
     session: an unused unique ID for the group, if all members know one already.
-    replaces_gloo: the group reports its backend as "gloo", and follows Gloo's settings and semantics.
+    replaces: a backend, such as "gloo" or "nccl", whose name the group reports, and whose settings it follows.
     """
     rendezvous = rendezvous_for(store)(store, rank, size, timeout, world_ranks, check_peers, session)
-    settings = Settings.from_environment(
-        timeout, interface=variables.items("GLOO_SOCKET_IFNAME") if replaces_gloo else ()
-    )
-    # A program for Gloo may start MPI by itself, or make groups in child processes, which MPI does not know.
-    may_use_mpi = not replaces_gloo or settings.transport == "mpi"
+    settings = Settings.from_environment(timeout, interface=_interfaces_of(replaces))
+    # An unchanged program may start MPI by itself, or make groups in child processes, which MPI does not know.
+    may_use_mpi = not replaces or settings.transport == "mpi"
     link = mpi_link(rendezvous, settings, name) if may_use_mpi else None
     try:
         communicator = Communicator(bootstrap.make_group(rendezvous, settings, link))
     except Timeout as error:
-        if not replaces_gloo:
+        if not replaces:
             raise
         cause = "PYCOLL_CODEC" if name in ("hook", "fsdp") else gloo_replaced_by()
+        if cause != "PYCOLL_CODEC" and is_nccl(replaces):
+            raise Timeout(f"{error}; if some ranks do not replace NCCL, use {KEEP_NCCL} on all") from None
         if cause == LAUNCHER:
             raise Timeout(f"{error}; if `pycoll run` has not started all of the ranks, pass --keep-gloo") from None
         raise without_variable(error, cause) from None
     group = ProcessGroup(store, rendezvous.session, communicator, name)
-    if replaces_gloo:
-        group._backend_name = "gloo"
+    if replaces:
+        group.replaces = replaces
         move_as_bytes(communicator)
     return group
+
+
+def _interfaces_of(backend: str) -> tuple[str, ...]:
+    """Returns the network interfaces that the user has named for a replaced backend."""
+    if is_nccl(backend) and (named := nccl.interfaces()):
+        return (named,)  # They are alternatives, whereas Gloo stripes its data across its own.
+    return variables.items("GLOO_SOCKET_IFNAME") if backend else ()
+
+
+def replaced_in(group: Any) -> str:
+    """Returns the backend whose settings apply to the communicators that PYCOLL_CODEC adds to a process group."""
+    return getattr(group, "replaces", "") or "gloo"
 
 
 def without_variable(error: Timeout, variable: str) -> Timeout:

@@ -142,7 +142,7 @@ class PlainCalls(Dispatching):
         if not work:
             return super().all_gather_single(output, input, opts, **named)
         self._increment_versions((output,))
-        if self._backend_name == "gloo" and work is not DROPPED:
+        if self.replaces == "gloo" and work is not DROPPED:
             work._result = self._gathered(output)
         return work
 

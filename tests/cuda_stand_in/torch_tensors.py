@@ -92,6 +92,7 @@ def give_cuda() -> None:
     core._cuda_getCurrentRawStream = lambda device: _stream(device)[0]
     core._cuda_sleep = torch.ops.stand_in.sleep
     core._cuda_isCurrentStreamCapturing = torch.cuda.graphs._cuda_isCurrentStreamCapturing = lambda: False
+    core._cuda_hasPrimaryContext = lambda device: True
     core._cuda_emptyCache = lambda: None
     cuda._exchange_device = core._accelerator_exchangeDevice
     cuda._maybe_exchange_device = core._accelerator_maybeExchangeDevice

@@ -89,7 +89,7 @@ def refusals():
         if requests[rank]:
             groups.world.timeout = timeout
             said = groups.split(*requests[rank])
-            assert words in said and "unset PYCOLL_REPLACE_JAX" in said, said
+            assert words in said and "set PYCOLL_REPLACE_JAX=0" in said, said
         world.barrier()
 
     refused([(0, 0, 0), (0, 1, 0), (0, 1, 0), (0, 2, 0)], "not complete")

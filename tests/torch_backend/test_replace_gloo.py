@@ -20,7 +20,7 @@ from torch.distributed import distributed_c10d as c10d
 
 import _pycoll_startup.torch
 import pycoll.torch
-from _pycoll_startup import replace_gloo
+from _pycoll_startup import plaintext, replace_backends
 from _pycoll_startup.state import gloo_replaced_by
 from pycoll.runtime.environment.settings import Settings
 from pycoll.torch import gloo_ranks
@@ -170,7 +170,7 @@ def test_a_secure_job_refuses_gloos_constructor(tmp_path):
 
 def test_a_job_that_becomes_secure_after_its_gloo_group_is_refused():
     def body(comm):
-        _pycoll_startup.torch.replace_gloo.cache_clear()  # Another test may have patched this process.
+        _pycoll_startup.torch.replace_backends.cache_clear()  # Another test may have patched this process.
         os.environ.update(SECURE)
         with pytest.raises(pycoll.InvalidArgument, match="set PYCOLL_SECURE before Python starts"):
             Settings.from_environment()
@@ -233,7 +233,7 @@ def test_other_backends_keep_their_groups_and_devices(tmp_path):
 
 @pytest.fixture
 def make(monkeypatch):
-    """Calls the patch around a mock of torch's function, which returns its backend, on a machine with a GPU."""
+    """Calls the patch around a mock of torch's function, which returns its backend, on a machine with Intel's GPU."""
 
     def factory(group_rank, backend, backend_options=None, enable_reconfigure=False):
         return backend
@@ -242,14 +242,14 @@ def make(monkeypatch):
         with monkeypatch.context() as patch:
             for name, value in variables.items():
                 patch.setenv(name, value)
-            replace_gloo._print_once.cache_clear()
+            plaintext.print_once.cache_clear()
             return c10d._new_process_group_helper(0, backend, **options)
 
     monkeypatch.setattr(c10d, "_new_process_group_helper", factory)
-    monkeypatch.setattr(c10d, "is_gloo_available", lambda: False)
-    monkeypatch.setattr(torch._C, "_get_accelerator", lambda: torch.device("cuda"))
-    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device("cuda"))
-    replace_gloo.install(lambda: None)
+    monkeypatch.setattr(replace_backends, "_CLASSES", ())
+    monkeypatch.setattr(torch._C, "_get_accelerator", lambda: torch.device("xpu"))
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: torch.device("xpu"))
+    replace_backends.install(lambda: None)
     return call
 
 
@@ -259,7 +259,7 @@ def make(monkeypatch):
         ("gloo", {"GLOO_DEVICE_TRANSPORT": "TCP_TLS"}, {}, "asks for TLS"),
         ("gloo", {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, {}, "IBVERBS"),
         ("gloo", {}, {"enable_reconfigure": True}, "reconfigurable"),
-        ("cpu:gloo,cuda:nccl", {}, {}, "own class"),
+        ("cpu:gloo,xpu:xccl", {}, {}, "own class"),
     ],
 )
 def test_what_pycoll_cannot_replace_is_left_to_torch(make, capsys, backend, variables, options, why):
@@ -275,7 +275,7 @@ def test_what_pycoll_cannot_replace_is_left_to_torch(make, capsys, backend, vari
         ("gloo", {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, {}, "IBVERBS; unset it"),
         ("gloo", {}, {"enable_reconfigure": True}, 'pass backend="pycoll"'),
         ("cpu:gloo,cuda:pycoll", {}, {"backend_options": 1}, "Gloo would carry"),
-        ("undefined", {}, {}, 'NCCL would carry .* backend="pycoll" .* or "nccl"'),
+        ("undefined", {}, {}, 'XCCL would carry .* backend="pycoll" .* or "xccl"'),
     ],
 )
 def test_a_secure_job_refuses_plaintext_that_it_has_not_chosen(make, backend, variables, options, words):
@@ -283,8 +283,8 @@ def test_a_secure_job_refuses_plaintext_that_it_has_not_chosen(make, backend, va
         make(backend, variables | SECURE, **options)
 
 
-@pytest.mark.parametrize(("backend", "who"), [("nccl", "NCCL"), ("cpu:gloo,cuda:nccl", "Gloo and NCCL")])
-def test_a_secure_job_that_names_nccl_is_told_what_is_not_encrypted(make, capsys, backend, who):
+@pytest.mark.parametrize(("backend", "who"), [("xccl", "XCCL"), ("cpu:gloo,xpu:xccl", "Gloo and XCCL")])
+def test_a_secure_job_that_names_xccl_is_told_what_is_not_encrypted(make, capsys, backend, who):
     assert make(backend, SECURE) == backend
     (line,) = capsys.readouterr().err.splitlines()
     assert f"the traffic of {who} is not encrypted" in line
@@ -296,9 +296,9 @@ TWO_HOSTS = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}
 @pytest.mark.parametrize(
     ("backend", "variables", "words"),
     [
-        ("nccl", TWO_HOSTS, "the traffic of NCCL is not encrypted"),
-        ("nccl", {"WORLD_SIZE": "2", "MASTER_ADDR": "node0"}, "the traffic of NCCL is not encrypted"),
-        ("undefined", TWO_HOSTS | {"OMPI_COMM_WORLD_SIZE": "2"}, "NCCL is not encrypted"),
+        ("xccl", TWO_HOSTS, "the traffic of XCCL is not encrypted"),
+        ("xccl", {"WORLD_SIZE": "2", "MASTER_ADDR": "node0"}, "the traffic of XCCL is not encrypted"),
+        ("undefined", TWO_HOSTS | {"OMPI_COMM_WORLD_SIZE": "2"}, "XCCL is not encrypted"),
         ("gloo", TWO_HOSTS | {"GLOO_DEVICE_TRANSPORT": "IBVERBS"}, "stays on Gloo without encryption"),
         ("undefined", TWO_HOSTS | {"PYCOLL_SECURE": "0"}, ""),
         ("undefined", TWO_HOSTS | {"LOCAL_WORLD_SIZE": "2"}, ""),
@@ -310,8 +310,8 @@ def test_chosen_plaintext_between_hosts_gets_one_line(make, capsys, backend, var
     assert len(lines) == bool(words) and words in "".join(lines)
 
 
-def test_torch_does_not_choose_nccl_between_hosts_for_the_user(make):
-    with pytest.raises(pycoll.InvalidArgument, match=r'NCCL would carry .* backend="pycoll" .* or "nccl"'):
+def test_torch_does_not_choose_xccl_between_hosts_for_the_user(make):
+    with pytest.raises(pycoll.InvalidArgument, match=r'XCCL would carry .* backend="pycoll" .* or "xccl"'):
         make("undefined", OF_RUN | TWO_HOSTS)
 
 

@@ -295,7 +295,7 @@ def on_hosts(args: argparse.Namespace, entries: Sequence[Host]) -> int:
     elif args.dry_run and len(hosts) > 1 and transport_of(args) != "tcp" and fast_adapters():
         say("ranks that ssh starts use TCP and not the fast network; `--launcher mpi --ulfm off` uses MPI")
     if len(hosts) > 1 and ranks_keep_gloo(args) and ranks_encrypt(args):
-        say("Gloo is kept, and its traffic between the hosts is not encrypted")
+        say("Gloo and NCCL are kept, and their traffic between the hosts is not encrypted")
     args.tag = True
     options = ["--bind", args.bind, "--grace", f"{args.grace:g}", "--tag"]
     if args.log_dir:

@@ -60,6 +60,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
     if args.transport:
         chosen["PYCOLL_TRANSPORT"] = args.transport
     chosen |= _gloo_variables(args)
+    if args.keep_nccl:
+        chosen["PYCOLL_KEEP_NCCL"] = "1"
     if args.replace_jax:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.codec:

@@ -1,7 +1,25 @@
-"""Finds installed NCCL libraries."""
+"""Finds installed NCCL libraries, and the network interfaces that the user has named for NCCL."""
 
 import importlib.util
+import socket
 from pathlib import Path
+
+from . import variables
+
+
+def interfaces() -> str:
+    """Returns the interfaces that NCCL_SOCKET_IFNAME selects, separated by commas. "" if it is unset, or only excludes.
+
+    Its items are prefixes, or whole names after "=". One that matches nothing is returned as it is.
+    """
+    given = variables.text("NCCL_SOCKET_IFNAME")
+    if not given or given.startswith(("^", "=")):
+        return "" if given.startswith("^") else given.removeprefix("=")
+    names = [name for _, name in socket.if_nameindex()]
+    matches = (
+        [name for name in names if name.startswith(each)] or [each] for each in variables.items("NCCL_SOCKET_IFNAME")
+    )
+    return ",".join(name for each in matches for name in each)
 
 
 def files() -> list[str]:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from _pycoll_startup.torch import secure_gloo
+from _pycoll_startup.torch import secure_backends
 
 from ...base.arguments import check_name
 from ...base.logger import FORMATS, log, set_format
@@ -49,6 +49,7 @@ NAMES = (
     "PYCOLL_JOIN",
     "PYCOLL_KEY_PASSPHRASE",  # read by security/certificates.py
     "PYCOLL_LIBMPI",
+    "PYCOLL_KEEP_NCCL",  # read by _pycoll_startup/state.py
     "PYCOLL_LINK",
     "PYCOLL_LOG",
     "PYCOLL_LOG_FORMAT",
@@ -186,11 +187,11 @@ class Settings:
     ) -> Settings:
         """Reads the settings. Arguments override PYCOLL_TIMEOUT and PYCOLL_TRANSPORT, and variables override defaults.
 
-        interface: Gloo's network interfaces, which are used if neither PYCOLL_INTERFACE nor PYCOLL_INTERFACES is set.
+        interface: the replaced backend's network interfaces, which PYCOLL_INTERFACE and PYCOLL_INTERFACES override.
         """
         key = job_key()  # An error in a secure job's key cannot be sent to the other ranks, so it is raised here.
         if key.guard:
-            secure_gloo()
+            secure_backends()
         try:
             return Settings._read(timeout, transport, key, interface)
         except InvalidArgument as error:
@@ -217,7 +218,8 @@ class Settings:
         join = variables.items("PYCOLL_JOIN")
         for name in ("PYCOLL_CUDA_DIRECT", "PYCOLL_MIGRATE"):
             variables.flag(name)  # The core reads it later, when it can no longer reject an invalid value.
-        variables.flag("PYCOLL_REPLACE_GLOO")  # `import torch` reads this one, and cannot reject it either.
+        for name in ("PYCOLL_REPLACE_GLOO", "PYCOLL_KEEP_NCCL"):
+            variables.flag(name)  # `import torch` reads these, and cannot reject one either.
         rules, warning = _read_tuning_table()
         transport = transport_named(transport) if transport else _read_transport()
         if key.guard and transport == "mpi":

@@ -2,6 +2,7 @@
 
 import sys
 from types import FrameType
+from typing import Any
 
 from torch.distributed import distributed_c10d as c10d
 
@@ -63,11 +64,23 @@ def messages_in_batch() -> int:
 
 def named_backends() -> dict[str, str]:
     """Returns the backend name for each device type of the process group that torch is creating on this thread."""
-    frame = sys._getframe().f_back
-    while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
-        frame = frame.f_back
-    config = frame.f_locals.get("backend_config") if frame is not None else None
+    config = _variable_of_factory("backend_config")
     if config is None:
         warn_unsupported("read a new group's backends", "pycoll will handle the tensors of all devices")
         return {}
     return dict(config.get_device_backend_map())
+
+
+def group_in_making() -> Any:
+    """Returns the group of its own class that torch is creating on this thread, or None.
+
+    It has the script's device_id as its bound device, and the backends that were named before pycoll's.
+    """
+    return _variable_of_factory("pg")
+
+
+def _variable_of_factory(name: str) -> Any:
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_code.co_name != "_new_process_group_helper":
+        frame = frame.f_back
+    return frame.f_locals.get(name) if frame is not None else None

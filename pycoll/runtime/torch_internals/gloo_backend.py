@@ -26,18 +26,23 @@ class BackendView:
         return getattr(object.__getattribute__(self, "_group"), name)
 
     @property
-    def options(self) -> _Options:
-        return _Options(self._group)
+    def options(self) -> Options:
+        return Options(self._group)
 
     def _set_default_timeout(self, timeout: timedelta | float) -> None:
         self._group.set_timeout(timeout)
 
 
-class _Options:
+class Options:
+    """A view of a group's settings, in the form of a backend's options."""
+
     def __init__(self, group: Any) -> None:
         self._group, comm = group, group.communicator
         self.backend, self.group_name = group.name(), group.group_name
         self.global_ranks_in_group = [] if group is dist.group.WORLD else list(map(comm.world_rank, range(comm.size)))
+
+    def __deepcopy__(self, memo: object) -> Options:
+        return self  # torch's split_group() copies the options, but the group cannot be copied.
 
     @property
     def _timeout(self) -> timedelta:

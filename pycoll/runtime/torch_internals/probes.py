@@ -286,8 +286,8 @@ def _probe_lifetime() -> None:
     _require_names("nn/parallel/distributed.py", "_set_forward_pass_work_handle")
 
 
-def _probe_replace_gloo() -> None:
-    from _pycoll_startup.replace_gloo import is_supported
+def _probe_replace_backends() -> None:
+    from _pycoll_startup.replace_backends import is_supported
 
     _require(is_supported(), "process groups are created in a way that pycoll does not support")
     for function in (c10d.init_process_group, c10d._new_group_with_tag):
@@ -305,7 +305,7 @@ PROBES: dict[str, Callable[[], None]] = {
     "c10d operators": _probe_operators,
     "functional collectives": _probe_functional,
     "lifetime": _probe_lifetime,
-    "Gloo replacement": _probe_replace_gloo,
+    "backend replacement": _probe_replace_backends,
     "clipping": _probe_clipping,
     "GradScaler": _probe_grad_scaler,
     "DDP": _probe_ddp,

@@ -52,7 +52,7 @@ from .saved_buckets import SavedBuckets
 class HookState(ModelFeedback):
     """The settings of compress_hook, and each parameter's error-feedback residual. Created by :func:`state`."""
 
-    _is_implicit = False  # The script does not know of the hook, which therefore uses Gloo's settings.
+    _is_implicit = False  # The script does not know of the hook, which therefore uses its backend's settings.
     _device: torch.device | None = None  # The buckets' device, once one has arrived.
 
     def __init__(
@@ -108,7 +108,7 @@ class HookState(ModelFeedback):
 
         if not self._travels_by(group):
             return connect_by_communicator(
-                group, parse, self._timeout, on_failure, self._on_members, replaces_gloo=self._is_implicit
+                group, parse, self._timeout, on_failure, self._on_members, is_implicit=self._is_implicit
             )
         device = self._named[0][1].device if self._named else torch.device("cpu")
         connection = connect_by_group(group, parse, on_failure, device)

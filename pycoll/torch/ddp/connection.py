@@ -17,7 +17,7 @@ from ...training.gradients.auto.auto_codec import AutoCodec
 from ...training.gradients.compression import Compression
 from ...training.gradients.overlap import BucketOverlap
 from ..backend import RoutedGroup
-from ..group import ProcessGroup, make_group
+from ..group import ProcessGroup, make_group, replaced_in
 from ..payloads.group_channel import GroupChannel
 from .bucket_work import SideStreams
 
@@ -69,12 +69,13 @@ def connect_by_communicator(
     on_failure: str,
     on_members: Callable[[list[int]], object] | None,
     *,
-    replaces_gloo: bool,
+    is_implicit: bool,
 ) -> Connection:
     """Connects the group's ranks by a new communicator, and checks that their settings agree. Collective."""
     rank, size = dist.get_rank(group), dist.get_world_size(group)
     store = dist.PrefixStore("pycoll.hook", c10d._get_process_group_store(group))
-    comm = make_group(store, rank, size, timeout, "hook", replaces_gloo=replaces_gloo).communicator
+    replaces = replaced_in(group) if is_implicit else ""
+    comm = make_group(store, rank, size, timeout, "hook", replaces=replaces).communicator
     with agreement(comm, "state") as facts:
         compression = parse()
         facts.update(codec=str(compression), on_failure=on_failure)

@@ -9,7 +9,7 @@ from torch.distributed import distributed_c10d as c10d
 from ...comm import Communicator
 from ...training.gradients.auto.auto_codec import AutoCodec
 from ...training.gradients.compression import Compression
-from ..group import make_group
+from ..group import make_group, replaced_in
 from .auto import AutoReductions
 from .collectives import Link
 
@@ -20,8 +20,8 @@ class Connections:
     Under PYCOLL_CODEC, all models on the same meshes share one Connections object.
     """
 
-    def __init__(self, timeout: float, *, replaces_gloo: bool) -> None:
-        self._timeout, self._replaces_gloo = timeout, replaces_gloo
+    def __init__(self, timeout: float, *, is_implicit: bool) -> None:
+        self._timeout, self._is_implicit = timeout, is_implicit
         self.links: dict[Any, Link] = {}  # by process group
         self._duplicate_comms: dict[Link, Communicator] = {}
         # By their key in a state dict, and their mesh.
@@ -37,9 +37,8 @@ class Connections:
         if group not in self.links:
             store = dist.PrefixStore("pycoll.fsdp", c10d._get_process_group_store(group))
             members = dist.get_process_group_ranks(group)
-            made = make_group(
-                store, group.rank(), group.size(), self._timeout, "fsdp", members, replaces_gloo=self._replaces_gloo
-            )
+            replaces = replaced_in(group) if self._is_implicit else ""
+            made = make_group(store, group.rank(), group.size(), self._timeout, "fsdp", members, replaces=replaces)
             self.links[group] = Link(made.communicator)
         return self.links[group]
 

@@ -52,7 +52,7 @@ class _ImplicitState(FSDPState):
         super().__init__(*args, caller=caller)
 
     def _connect(self, timeout: float) -> Connections:
-        return self._shared or Connections(timeout, replaces_gloo=True)
+        return self._shared or Connections(timeout, is_implicit=True)
 
     def _replace_collectives(self, module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
         scatter.plain, group._reduce_scatter_comm = group._reduce_scatter_comm, _ReplaceableReduceScatter(scatter)

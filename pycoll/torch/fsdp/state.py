@@ -190,7 +190,7 @@ class FSDPState(ModelFeedback):
             comm.close()
 
     def _connect(self, timeout: float) -> Connections:
-        return Connections(timeout, replaces_gloo=False)
+        return Connections(timeout, is_implicit=False)
 
     def _replace_collectives(self, module: Any, group: Any, gather: AllGather, scatter: ReduceScatter) -> None:
         if len(param_groups_of(module._get_fsdp_state())) > 1:  # The setters refuse a mesh for each.

@@ -79,7 +79,7 @@ CHANGES = {
     "c10d operators": ("torch.distributed.ProcessGroup.unbox", nothing),
     "functional collectives": ("torch.ops._c10d_functional.all_gather_into_tensor_out", torch.ops.aten.abs),
     "lifetime": ("torch.distributed.destroy_process_group", nothing),
-    "Gloo replacement": ("torch.distributed.distributed_c10d._new_process_group_helper", nothing),
+    "backend replacement": ("torch.distributed.distributed_c10d._new_process_group_helper", nothing),
     "clipping": ("torch.nn.utils.clip_grad_value_", nothing),
     "GradScaler": ("torch.amp.GradScaler.step", nothing),
     "DDP": (f"{DDP}.forward", nothing),
