@@ -20,7 +20,7 @@ def copy_gbs(ranks: Ranks, count: int) -> float:
     if ranks.comm.rank == 0:
         x, y = (ranks.empty(count, reachable=False) for _ in range(2))
         ranks.stream.synchronize()
-        measured = KernelClock().copy_gbs(x, y)
+        measured = KernelClock().copy_gbs(x.address, y.address, x.nbytes)
     return float(ranks.comm.broadcast_object(measured))
 
 

@@ -83,7 +83,7 @@ class Others:
         self._begin(ranks, device)
         self.contestants["torch + Gloo"] = partial(by_torch, ranks, "gloo", device)
         if ranks.share_a_gpu:
-            self._leave_out("torch + NCCL", "NCCL refuses several ranks on one GPU")
+            self._leave_out("torch + NCCL", "by default it takes one rank for each GPU of a host")
         else:
             self.contestants["torch + NCCL"] = partial(by_torch, ranks, "nccl", device)
 

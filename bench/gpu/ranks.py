@@ -69,10 +69,10 @@ class Ranks:
         if total:
             fail(f"{what}: {total} elements are wrong")
 
-    def microseconds(self, *calls: Callable[[], Any]) -> list[float]:
+    def microseconds(self, *calls: Callable[[], Any], rounds: int = ROUNDS) -> list[float]:
         """Of each call: the median of the slowest rank's times. They take turns, and arrays are there at the end."""
         batches = [(call, self._batch(call)) for call in calls]
-        return np.median(take_turns(batches, ROUNDS, lambda each: self._sample(*each)), axis=0).tolist()
+        return np.median(take_turns(batches, rounds, lambda each: self._sample(*each)), axis=0).tolist()
 
     def _batch(self, call: Callable[[], Any]) -> int:
         """Calls in a sample, alike on all ranks; warms up as well."""

@@ -68,12 +68,13 @@ BUILD = Step("build", lambda place: [place.python, "-m", "gpu.build", str(ENVIRO
 MEET = Step("device", lambda place: place.ranks(2, "device"), 40)
 STEPS = [
     Step("quick tests", tests("-m", "gpu and quick"), 60),
-    Step("training step", lambda place: place.ranks(1, "training_step"), 120, shares=False),
-    Step("kernels", lambda place: place.module("kernels"), 60),
+    Step("kernels", lambda place: place.module("kernels"), 90, shares=False),
+    Step("GPT-2", lambda place: place.module("gpt2.main", "--cost"), 120),
+    Step("2 ranks over MPI", lambda place: place.ranks(2, "over_mpi"), 60),
+    Step("4 ranks over MPI", lambda place: place.ranks(4, "over_mpi"), 60),
     Step("2 ranks", lambda place: place.ranks(2, "collectives"), 45),
     Step("4 ranks", lambda place: place.ranks(4, "collectives"), 45),
     Step("beside others", lambda place: place.ranks(2, "peers"), 60),
-    Step("hooks", lambda place: place.ranks(2, "hooks"), 60),
     Step("staging", lambda place: place.ranks(2, "staging"), 30),
     Step("memcheck", lambda place: place.module("sanitizer", "memcheck"), 60, shares=False),
     Step("racecheck", lambda place: place.module("sanitizer", "racecheck"), 60, shares=False),

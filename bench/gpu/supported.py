@@ -24,6 +24,10 @@ def why_unsupported() -> str:
     )
 
 
+def gpu_names() -> str:
+    return ", ".join(_output("nvidia-smi", "--query-gpu=name", "--format=csv,noheader").splitlines())
+
+
 def _output(*command: str) -> str:
     try:
         return subprocess.run(command, capture_output=True, text=True, timeout=30).stdout

@@ -105,7 +105,7 @@ def test_on_a_gpu_beliefs_come_before_a_build_that_may_fail(tmp_path, monkeypatc
     assert "| ipc | It opens. | it did not |" in next(tmp_path.glob("*.md")).read_text()
 
 
-@pytest.mark.parametrize(("cores", "total", "step"), [(2, 3840, 240), (4, 1920, 120), (16, 480, 60), (64, 480, 60)])
+@pytest.mark.parametrize(("cores", "total", "step"), [(2, 3840, 360), (4, 1920, 180), (16, 480, 90), (64, 480, 90)])
 def test_few_cores_get_more_time_and_the_build_gets_all_of_it(tmp_path, monkeypatch, cores, total, step):
     limits = {}
 
@@ -129,7 +129,7 @@ def test_the_table_compares_figures_with_targets(tmp_path):
     made = report(tmp_path)
     figures = [
         Figure("sum of 2 arrays", 4000, "GB/s", 0.91, "copy", "reduce"),
-        Figure("int8 encode", 3000, "GB/s", 0.7, "copy", "encode"),
+        Figure("int8 encode", 3000, "GB/s", 0.7, "copy", "quantize"),
         Figure("allreduce, 8 KiB", 9.5, "µs", target="one-shot"),
     ]
     left_out = {"torch + NCCL": "it needs a GPU a rank"}
@@ -235,7 +235,7 @@ def test_all_steps_on_a_stand_in(tmp_path):
     assert {step for step, state in states.items() if state != "done"} == {"memcheck", "racecheck"}, states
     assert list(states)[:3] == ["beliefs", "beliefs under MPS", "device"] and document["beliefs"]
     assert {each["reached"] for each in document["results"]} == {None}
-    assert {each["target"] for each in document["results"]} >= {"reduce", "encode", "one-shot", "two-shot", "staging"}
+    assert {each["target"] for each in document["results"]} >= {"reduce", "quantize", "one-shot", "two-shot", "staging"}
 
 
 def test_without_a_gpu_nothing_is_measured():
@@ -267,16 +267,46 @@ def test_an_unsupported_gpu_gets_one_sentence_before_any_step(tmp_path, monkeypa
         gpu.__main__.main()
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(
+needs_mock_torch = pytest.mark.skipif(
     bool(cuda_stand_in.why_not()) or not cuda_stand_in.TENSORS.exists(), reason="wants the mock's torch"
 )
-def test_one_gpu_times_a_step_with_each_codec(tmp_path):
-    options = ["--stand-in", "--python", sys.executable, "--results", tmp_path, "--steps", "training step"]
-    check_command([sys.executable, ROOT / "bench" / "gpu", *options], 300)
-    figures = [each["what"] for each in json.loads(next(tmp_path.glob("*-gpu.json")).read_text())["results"]]
-    for name in "no codec", "torch's fp16", "torch's PowerSGD, rank 4", "int8", "elias:2", "lowrank:0.5":
-        assert sum(what.endswith(name) for what in figures) == 2
+
+
+@pytest.mark.slow
+@needs_mock_torch
+def test_kernels_and_allreduces_over_mpi_have_figures_for_their_targets(tmp_path):
+    options = ["--stand-in", "--python", sys.executable, "--results", tmp_path, "--steps", "kernels,2 ranks over MPI"]
+    check_command([sys.executable, ROOT / "bench" / "gpu", *options], 400)
+    targets = {each["target"] for each in json.loads(next(tmp_path.glob("*-gpu.json")).read_text())["results"]}
+    assert targets == {
+        "",
+        "reduce",
+        "quantize",
+        "top-k",
+        "torch.topk",
+        "compiled",
+        "mpi4py, dense",
+        "mpi4py, compressed",
+    }
+
+
+WRONG_ON_THE_CPU = """
+import numpy as np
+from gpu import kernels
+encode = kernels.encode
+kernels.encode = lambda x, *rest, **named: encode(2 * x if isinstance(x, np.ndarray) else x, *rest, **named)
+kernels.main()
+"""
+
+
+@pytest.mark.slow
+@needs_mock_torch
+def test_a_kernel_that_differs_from_the_cpu_is_not_timed():
+    env = os.environ | cuda_stand_in.environment({"seed": 0})
+    env["PYTHONPATH"] += f"{os.pathsep}{ROOT / 'bench'}"
+    ended = run_command([sys.executable, "-c", WRONG_ON_THE_CPU, "--tiny", "--cases", "int8", "reduce"], 200, env=env)
+    assert ended.returncode == 1 and "int8: its wire is not the CPU's" in ended.stdout, ended
+    assert "int8 encode" not in ended.stdout and "sum of 2 arrays" in ended.stdout
 
 
 def test_a_step_fails_with_its_own_words(capsys):

@@ -66,7 +66,6 @@ class TorchKernels(TorchDispatchMode):
 
 @case
 def a_bucket_takes_19_kernels_and_each_matrix_four_products():
-    """bench/run.py gpu_step_cost counts as many at the shapes of real models."""
     if cuda_stand_in.has_gpu():
         return  # Only the mock counts launches.
     for matrices, side in (1, 64), (3, 128):
