@@ -2,8 +2,8 @@
 
     python bench/run.py kernels [--mib 1024] [--cases reduce int8 top-k compiled]
 
-A time is the median of 15 calls between two CUDA events, each with fresh normal data and a flushed L2 cache. GB/s counts
-only the bytes that must be read and written. Encoders write whole wires, and decoders wait until theirs is checked.
+A time is the median of 15 calls between two CUDA events, each with fresh normal data and a flushed L2 cache. GB/s
+counts only the bytes that must be read and written. Encoders write whole wires, and decoders check theirs first.
 encode() takes only float32, so bfloat16 is measured in a one-rank all-reduce, which encodes and decodes.
 
 The first 25 MiB must give the CPU's bits. On the whole array, the result and the new residual must add up to the input

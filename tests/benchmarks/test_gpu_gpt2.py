@@ -91,6 +91,7 @@ def test_all_parts_run_and_a_failure_spares_the_other_runs(tmp_path):
     assert all("auto" in "".join(run["log"]) for run in document["runs"] if run["method"] == "auto")
 
     ended = run_command([*COMMAND, "--json", file, "--cost", "nonsense", "int8"], 150)
-    added = json.loads(file.read_text())["runs"][len(document["runs"]) :]
+    runs = json.loads(file.read_text())["runs"]
+    assert len(runs) == len(document["runs"]) + 2
     assert ended.returncode == 1, ended
-    assert [(run["method"], "failed" in run) for run in added] == [("nonsense", True), ("int8", False)]
+    assert [(run["method"], "failed" in run) for run in runs[-2:]] == [("nonsense", True), ("int8", False)]

@@ -57,7 +57,7 @@ def in_forks(hosts: Hosts, runs: Sequence[Run], timeout: float) -> Iterator[tupl
                     deadline = time.monotonic() + timeout
                 is_over = any(codes) or None not in codes or time.monotonic() > deadline
         if left:
-            subprocess.run(hosts.rate_change(UNLIMITED), capture_output=True, timeout=30)  # It fails if it is already.
+            _set_rate(hosts, UNLIMITED)
             yield left.pop(0), {"failed": failure_of(ends)}
 
 
@@ -72,7 +72,7 @@ def under_pycoll_run(hosts: Hosts, plan: Plan, link: str, timeout: float) -> dic
         command += ["-m", "gpu.gpt2.train", json.dumps(asdict(plan)), file.name]
         end = hosts.run(command, timeout, {"PYTHONPATH": path})
         _set_rate(hosts, UNLIMITED)
-        result = json.loads(file.read() or "{}") | {"log": end.stderr.splitlines()[-40:]}
+        result = json.loads(file.read() or "{}") | {"log": (end.stdout + end.stderr).splitlines()[-40:]}
     return result | ({"failed": failure_of([end])} if end.returncode != 0 else {})
 
 
@@ -114,7 +114,8 @@ def _set_rate_together(hosts: Hosts, rate: str, device: str) -> None:
 
 
 def _set_rate(hosts: Hosts, rate: str) -> None:
-    subprocess.run(hosts.rate_change(rate), check=True, timeout=30)
+    # To remove a limit fails where there is none.
+    subprocess.run(hosts.rate_change(rate), check=rate != UNLIMITED, capture_output=rate == UNLIMITED, timeout=30)
 
 
 def _slowest(seconds: float, device: str) -> float:

@@ -1,7 +1,7 @@
 """Trains GPT-2 small on emulated hosts that share a GPU, beside NCCL and torch's hooks. Needs root.
 
     python bench/run.py gpt2 --json out/gpt2.json                 # all three parts
-    python bench/run.py gpt2 --cost silent elias:2                # one part, with some methods
+    python bench/run.py gpt2 --cost elias:2 bf16                  # one part, with some methods
     python bench/run.py gpt2 --json out/gpt2.json --loss auto     # again, beside the other runs of that file
 
 The model trains from scratch on Python source, with bfloat16 autocast, fused AdamW and clipping. Each host gets an
@@ -65,7 +65,7 @@ def parse() -> argparse.Namespace:
     add("--accumulate", type=int, default=1, help="batches in a step")
     add("--corpus", type=Path, default=ROOT / "out" / "gpu" / "corpus", help="folder of the tokens, made if missing")
     add("--tokenizer", default=corpus.TOKENIZER, help="a tokenizer.json, or a model on Hugging Face")
-    add("--timeout", type=float, default=120, help="seconds that one run may take")
+    add("--timeout", type=float, default=180, help="seconds that one run may take")
     add("--tiny", action="store_true", help="smoke test: a tiny model of bytes on the CPU, with Gloo in NCCL's place")
     options = parser.parse_args()
     if options.cost is None and options.loss is None and not options.graph_breaks:

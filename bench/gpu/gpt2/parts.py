@@ -43,8 +43,8 @@ class Parts:
         steps = (2 if self._options.tiny else 5) * summary.ROUND
         plan = replace(self._plan, steps=steps, evaluate_every=steps)
         # pycoll's come last, so that none of its threads can slow a peer.
-        methods = methods or [SILENT, *peers, "elias:2", LOW_RANK, SPARSELOCO]
-        self._fork("cost", [Run(method, plan) for method in methods])
+        methods = methods or [*peers, "elias:2", LOW_RANK, SPARSELOCO]
+        self._fork("cost", [Run(method, plan) for method in dict.fromkeys([SILENT, *methods])])
         self._say("cost")
 
     def loss(self, methods: Sequence[str]) -> None:

@@ -53,10 +53,7 @@ def steps_to(goal: float, curve: Sequence[Sequence[float]]) -> float | None:
 
 
 def _costs(runs: Runs, same_rank: int) -> Iterator[Figure]:
-    steps = {
-        run["method"]: 1e3 * statistics.median(map(statistics.mean, itertools.batched(run["seconds"][ROUND:], ROUND)))
-        for run in runs
-    }
+    steps = {run["method"]: 1e3 * float(np.median(np.reshape(run["seconds"], (-1, ROUND))[1:].mean(1))) for run in runs}
     if SILENT not in steps:
         return
     silent = steps.pop(SILENT)
