@@ -28,7 +28,7 @@ def run_of(part, method, curve=((0, 9), (10, 5)), link="none", **result):
 def test_the_model_is_gpt2_small():
     plan = Plan("", vocabulary=50257)
     assert sum(each.numel() for each in plan.make_model("meta").parameters()) == 124_439_808
-    assert same_rank(plan) == 50
+    assert same_rank(plan) == 52  # between 32 for the squares and 63 for the embedding
 
 
 def test_costs_leave_out_the_first_round_and_count_each_synchronization():

@@ -11,7 +11,7 @@ import numpy as np
 TOKENIZER = "openai-community/gpt2"
 TRAIN, HELD_OUT = "train.bin", "held-out.bin"  # of uint16
 LIBRARIES = ("torch", "sympy", "networkx", "numpy")
-FILES = 2000  # They have about ten million tokens.
+FILES = 2000  # They have about eight million tokens.
 FILE_CHARACTERS = 30_000  # A few generated files would otherwise be much of the text.
 
 Tokenize = Callable[[list[str]], Sequence[Sequence[int]]]
