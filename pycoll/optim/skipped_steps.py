@@ -15,7 +15,7 @@ def unscale(optimizer: torch.optim.Optimizer) -> bool:
         return False
     if scale is not None:
         factor = scale.double().reciprocal().float()
-        for group in optimizer.param_groups:
-            for gradient in (p.grad for p in group["params"] if p.grad is not None):
-                gradient.mul_(factor.to(gradient.device))
+        gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+        for device in {gradient.device for gradient in gradients}:
+            torch._foreach_mul_([each for each in gradients if each.device == device], factor.to(device))
     return True

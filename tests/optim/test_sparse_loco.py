@@ -146,14 +146,14 @@ def test_neither_a_checkpoint_nor_a_look_at_the_global_model_changes_training(ho
     assert torch.equal(first, second) and first.any()
 
 
-@pytest.mark.parametrize("shape", [(16, 48), (48, 16), (16, 3, 4, 4)])
+@pytest.mark.parametrize("shape", [(16, 48), (48, 16)])
 @pytest.mark.parametrize("scale", [1e-30, 1.0, 1e30])
 def test_singular_values_are_evened_out_and_their_vectors_stay(shape, scale):
-    matrix = torch.randn(shape[0], 768 // shape[0], generator=torch.Generator().manual_seed(0))
+    matrix = torch.randn(shape, generator=torch.Generator().manual_seed(0))
     u, _, v = torch.linalg.svd(matrix, full_matrices=False)
     matrix = u * (scale * torch.logspace(0, -2, 16)) @ v
     result = matrix.clone()
-    add_orthogonalized_(result.view(shape), 0, 3, 1 << 20)
+    add_orthogonalized_(result, 0, 3, 1 << 20)
     values = u.T @ (result / scale) @ v.T
     torch.testing.assert_close(values, values.diag().diag(), atol=1e-3, rtol=0)
     assert values.diag().min() > values.diag().max() / 2

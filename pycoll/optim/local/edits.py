@@ -8,20 +8,35 @@ model. In the first step the global (last synchronized) parameters are still suc
 A replacement, such as loaded weights, must not pass through the codec and the outer optimizer. An edit that belongs to
 training must pass through them. Such edits are a clamp or a mask, which takes back at most the last step, and an edit
 of similar size after every step.
+
+On a GPU, reading a sample at once would make the host wait in every step. So unless the counters show a new write, a
+step may leave its sample to the next one. A replacement through `data` is then found one step late, as if the script
+had loaded the weights that the step has made of it.
 """
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
+from ...training.state.host_copy import HostCopy
 from ...training.state.state_dicts import Entries
-from ..checks.samples import SAMPLE_SIZE, sample_indices
+from ..checks.samples import SAMPLE_SIZE, SampleRows
 from .flat import Flat
 from .shards import is_dtensor, local
 
 _MAX_SHORT_FREEZES = 3  # After so many, a parameter is taken to be trained in turns, as those of a GAN are.
+
+
+class _Unread(NamedTuple):
+    """A sample that has not been compared yet.
+
+    frozen: for a sample from before a step, the parameters that were frozen then. None for a sample from record().
+    """
+
+    sample: HostCopy
+    frozen: set[int] | None = None
 
 
 class EditWatch:
@@ -34,11 +49,12 @@ class EditWatch:
     def __init__(self, flat: Flat, shared: torch.Tensor | None, round_length: int) -> None:
         self._flat, self._global_parameters, self._round_length = flat, shared, round_length
         self._is_sharded = any(map(is_dtensor, flat.parameters))
-        self._device = flat.parameters[0].device
         self._element_counts = [shape.numel() for shape in flat.shapes]
         self._is_large = torch.tensor([shape.numel() >= 8 for shape in flat.shapes], device="cpu")
-        # These samples stay on the device until _read_sample() has to wait anyway.
-        self._pending_samples: list[torch.Tensor] = []
+        self._rows = SampleRows(self._element_counts, flat.parameters[0].device)
+        self._unread: list[_Unread] = []
+        self._found_late: set[int] = set()  # These were replaced before a step that left its sample unread.
+        self._may_read_late = False
         self._baseline_sample = self._read_sample()
         self._versions = flat.versions()
         self._last_written_indices: set[int] = set()  # The counters of these changed before the last step.
@@ -63,28 +79,55 @@ class EditWatch:
         """
         return self._find_replaced(self._read_sample(), frozen) | self._indices_with_outliers(self._written_indices())
 
-    def accept(self, frozen: set[int], *, is_step: bool) -> set[int]:
-        """Returns replaced(), and makes the present parameters the baseline for later calls."""
-        now, written = self._read_sample(), self._written_indices()
-        replaced = self._find_replaced(now, frozen) | self._indices_with_outliers(written)
-        if is_step and torch.equal(now, self._baseline_sample) and not self._recent_edit_norms.any():
-            self._last_step_norms = torch.zeros_like(self._last_step_norms)
-        elif is_step:
-            edit = _norms(now - self._baseline_sample)
-            # A clamp that is left out once, as it is after synchronize(), takes back two steps the next time.
-            self._last_step_norms = self._last_step_norms.masked_fill(
-                (edit > 0) | (self._recent_edit_norms[0] == 0) | self._last_step_norms.isinf(), 0
-            )
-            self._recent_edit_norms = torch.cat([edit[None], self._recent_edit_norms[:2]])
+    def accept(self, frozen: set[int], *, is_step: bool, may_be_late: bool = False) -> set[int]:
+        """Returns replaced(), and makes the present parameters the baseline for later calls.
+
+        may_be_late: nothing in this step depends on the result, so on a GPU the next call may return it instead.
+        """
+        written, dtypes = self._written_indices(), [parameter.dtype for parameter in self._flat.parameters]
+        if may_be_late and self._may_read_late and written <= self._last_written_indices and dtypes == self._dtypes:
+            replaced = self.found_late()
+            self._unread.append(_Unread(HostCopy(self._sample()), set(frozen)))
+        else:
+            now = self._read_sample()
+            replaced = self._find_replaced(now, frozen) | self._indices_with_outliers(written)
+            if is_step:
+                self._note_edit(now)
+            self._baseline_sample, self._saved_edit_norms, self._dtypes = now, None, dtypes
         if is_step:
             self._has_stepped, self._last_written_indices = True, written
-        self._baseline_sample, self._saved_edit_norms = now, None
-        self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
+            self._may_read_late = self._rows.device.type == "cuda"
+        self._found_late = set()
         return replaced
+
+    def found_late(self) -> set[int]:
+        """Compares the unread samples, and returns the replaced parameters that accept() has yet to return."""
+        unread, self._unread = self._unread, []
+        for copy, frozen in unread:
+            sample = _on_host(copy)
+            if frozen is None:
+                self._last_step_norms = self._last_step_norms + _norms(sample - self._baseline_sample)
+            else:
+                self._found_late |= self._compare(sample, frozen)
+                self._note_edit(sample)
+            self._baseline_sample = sample
+        return self._found_late
+
+    def _note_edit(self, now: torch.Tensor) -> None:
+        """Records the size of the script's edit before a step. now: the sample from before that step."""
+        if torch.equal(now, self._baseline_sample) and not self._recent_edit_norms.any():
+            self._last_step_norms = torch.zeros_like(self._last_step_norms)
+            return
+        edit = _norms(now - self._baseline_sample)
+        # A clamp that is left out once, as it is after synchronize(), takes back two steps the next time.
+        self._last_step_norms = self._last_step_norms.masked_fill(
+            (edit > 0) | (self._recent_edit_norms[0] == 0) | self._last_step_norms.isinf(), 0
+        )
+        self._recent_edit_norms = torch.cat([edit[None], self._recent_edit_norms[:2]])
 
     def record(self) -> None:
         """Samples the parameters after the optimizer's own writes, so that those do not count as edits."""
-        self._pending_samples.append(self._sample())
+        self._unread.append(_Unread(HostCopy(self._sample())))
         self._versions = self._flat.versions()
 
     def frozen(self, *, is_step: bool) -> set[int]:
@@ -117,24 +160,29 @@ class EditWatch:
 
     def _find_replaced(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
         cast = {i for i, parameter in enumerate(self._flat.parameters) if parameter.dtype != self._dtypes[i]}
+        known = cast | self._found_late
         if self._global_parameters is not None and self.is_not_as_saved():
             # The global model, or another rank's, is as near to the global parameters as the saved one was.
-            shared = _on_host(self._sample(self._flat.split(self._global_parameters)))
+            shared = _on_host(HostCopy(self._sample(self._flat.split(self._global_parameters))))
             if (now - shared).norm() <= 3 * (self._baseline_sample - shared).norm() + self._rounding_tolerance().norm():
-                return cast
+                return known
         if self._global_parameters is not None and not self._has_stepped:
             # The global parameters are still a whole copy, so no edit is missed.
             pairs = zip(self._flat.tensors(), self._flat.split(self._global_parameters), strict=True)
-            return cast | {i for i, (own, shared) in enumerate(pairs) if not _is_close(own, shared.to(own))}
+            return known | {i for i, (own, shared) in enumerate(pairs) if not _is_close(own, shared.to(own))}
+        return known | self._compare(now, frozen)
+
+    def _compare(self, now: torch.Tensor, frozen: set[int]) -> set[int]:
+        """Returns the indices of the parameters that the sample `now` shows to be replaced since the baseline."""
         if torch.equal(now, self._baseline_sample):
-            return cast
+            return set()
         edit, differs = _norms(now - self._baseline_sample), now != self._baseline_sample
         # Going back to recent weights may be a small edit too, but unlike a clamp it changes every element, once.
         is_sudden = self._is_large & (differs.sum(1) > 0.9 * SAMPLE_SIZE) & ~self._recent_edit_norms[:2].any(0)
         habitual = torch.minimum(4 * self._recent_edit_norms.median(0).values, _norms(self._baseline_sample) / 4)
         allowed = self._last_step_norms * torch.where(is_sudden, 0.01, 1.5) + habitual + self._rounding_tolerance()
         changed = set(differs.any(1).nonzero().flatten().tolist())
-        return cast | (changed if (edit > allowed).any() else changed & frozen)
+        return changed if (edit > allowed).any() else changed & frozen
 
     def _rounding_tolerance(self) -> torch.Tensor:
         return _norms(self._baseline_sample) * self._baseline_sample.new_tensor(
@@ -155,7 +203,7 @@ class EditWatch:
         if not indices or self._global_parameters is None:
             return set()
         parts = self._flat.split(self._global_parameters)
-        shared = _on_host(self._sample(parts))
+        shared = _on_host(HostCopy(self._sample(parts)))
         limits = torch.maximum(
             4 * (self._baseline_sample - shared).abs().amax(1), 2 * _norms(shared) / math.sqrt(SAMPLE_SIZE)
         )
@@ -163,30 +211,22 @@ class EditWatch:
         return {i for i in indices if 0 < float(limits[i]) < float(distances[i])}
 
     def _read_sample(self) -> torch.Tensor:
-        """Returns a sample of the current parameters, on the host. It waits for the device once.
+        """Compares the unread samples, and returns one of the current parameters. It waits for the device."""
+        now = HostCopy(self._sample())
+        self.found_late()
+        return _on_host(now)
 
-        It first folds the samples from record() into `_baseline_sample` and `_last_step_norms`.
-        """
-        *recorded, now = _on_host(torch.stack([*self._pending_samples, self._sample()])).unbind()
-        for sample in recorded:
-            self._last_step_norms = self._last_step_norms + _norms(sample - self._baseline_sample)
-            self._baseline_sample = sample
-        self._pending_samples = []
-        return now
-
-    @torch.no_grad()
     def _sample(self, tensors: Sequence[torch.Tensor] = ()) -> torch.Tensor:
         """Returns one row of sampled elements for each tensor, by default for each parameter."""
-        flat = self._flat
-        pairs = zip(
-            tensors or (flat.tensors() if self._is_sharded else flat.parameters), self._element_counts, strict=True
-        )
-        rows = [each.take(sample_indices(n, each.device)) if n else each.new_zeros(SAMPLE_SIZE) for each, n in pairs]
-        return torch.cat(rows).view(-1, SAMPLE_SIZE).to(self._device, flat.dtype)
+        tensors = tensors or (self._flat.tensors() if self._is_sharded else self._flat.parameters)
+        if tensors[0].device != self._rows.device:  # The script has moved the model.
+            self._rows = SampleRows(self._element_counts, tensors[0].device)
+        return self._rows.of(tensors).to(self._flat.dtype)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state that lets a resumed run classify edits as this one does."""
         edit = self._pending_edit_norms()
+        self._may_read_late = False  # The first step of a resumed run does not either.
         return {
             "sample": self._baseline_sample.clone(),
             "norms": torch.stack(
@@ -218,8 +258,8 @@ class EditWatch:
         state: None for a checkpoint that lacks it. The model that is loaded then never counts as an edit.
         """
         self._dtypes = [parameter.dtype for parameter in self._flat.parameters]
-        # Loading the model is no edit of rows.
-        self._pending_samples, self._last_written_indices = [], set(range(len(self._element_counts)))
+        self._unread, self._found_late, self._may_read_late = [], set(), False
+        self._last_written_indices = set(range(len(self._element_counts)))  # Loading the model is no edit of rows.
         if state is None:
             self._last_step_norms = torch.full_like(self._last_step_norms, math.inf)
             self._has_stepped, self._saved_edit_norms = True, None
@@ -232,12 +272,12 @@ class EditWatch:
         self._has_stepped = state["has_stepped"]
 
 
-def _on_host(samples: torch.Tensor) -> torch.Tensor:
+def _on_host(samples: HostCopy) -> torch.Tensor:
     """Returns the samples on the CPU, with NaNs zeroed and huge values clamped.
 
     Overwriting NaN weights then counts as an edit like any other.
     """
-    return samples.cpu().nan_to_num_(0.0).clamp_(-1e15, 1e15)
+    return samples.get().nan_to_num(0.0).clamp_(-1e15, 1e15)
 
 
 def _tolerance(dtype: torch.dtype) -> float:

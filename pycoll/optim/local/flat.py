@@ -1,10 +1,14 @@
 """Copies of parameters in one flat array."""
 
 from collections.abc import Collection, Sequence
+from itertools import groupby
 
 import torch
 
-from .shards import local, overwrite
+from ...base.device_arrays import raise_version
+from .shards import local
+
+_ROUNDED_AT_ONCE = 1 << 22  # elements
 
 
 class Flat:
@@ -41,9 +45,8 @@ class Flat:
 
     def read_into(self, values: torch.Tensor, indices: Collection[int]) -> None:
         """Copies the parameters with these indices into their parts of the flat array `values`."""
-        parts = self.split(values) if indices else []
-        for i in indices:
-            parts[i].copy_(local(self.parameters[i]))
+        if indices:
+            _copy(self.split(values), self.tensors(), indices)
 
     def subtracted_from(self, start: torch.Tensor) -> torch.Tensor:
         """Returns the flat array `start` minus the parameters, as a new array.
@@ -51,19 +54,33 @@ class Flat:
         The result is exactly zero after write(start), even if that has rounded to the parameters' dtype.
         """
         values = self.read()
-        for part, first, parameter in zip(self.split(values), self.split(start), self.parameters, strict=True):
-            torch.sub(first.to(parameter.dtype), part, out=part)
+        end, pairs = 0, zip(self.parameters, self.shapes, strict=True)
+        for dtype, neighbours in groupby(pairs, lambda pair: pair[0].dtype):
+            begin, end = end, end + sum(shape.numel() for _, shape in neighbours)
+            size = max(end - begin, 1) if dtype == start.dtype else _ROUNDED_AT_ONCE
+            for part, first in zip(values[begin:end].split(size), start[begin:end].split(size), strict=True):
+                torch.sub(first.detach().to(dtype), part, out=part)
         return values
 
     def write(self, values: torch.Tensor, skip: Collection[int] = ()) -> None:
         """Copies the flat array `values` into the parameters, except for those whose index is in `skip`."""
-        for i, (part, parameter) in enumerate(zip(self.split(values), self.parameters, strict=True)):
-            if i not in skip:
-                before = parameter._version
-                overwrite(parameter, part)
-                self._own_version_increments[i] += parameter._version - before
+        indices, before = [i for i in range(len(self.parameters)) if i not in skip], self.versions()
+        _copy(self.tensors(), self.split(values), indices)
+        for i in indices:
+            raise_version(self.parameters[i])  # A DTensor's counter is separate from its shard's.
+        self._own_version_increments = [p._version - old for p, old in zip(self.parameters, before, strict=True)]
 
     def split(self, values: torch.Tensor) -> list[torch.Tensor]:
         """Returns each parameter's view of a flat array."""
         parts = values.detach().split([shape.numel() for shape in self.shapes])
         return [part.view(shape) for part, shape in zip(parts, self.shapes, strict=True)]
+
+
+def _copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor], indices: Collection[int]) -> None:
+    """Copies the tensors with these indices. torch needs few kernels only for pairs of one kind."""
+    kinds: dict[object, list[int]] = {}
+    for i in indices:
+        target, source = targets[i], sources[i]
+        kinds.setdefault((target.dtype, source.dtype, target.stride() == source.stride()), []).append(i)
+    for kind in kinds.values():
+        torch._foreach_copy_([targets[i] for i in kind], [sources[i] for i in kind])

@@ -105,8 +105,14 @@ class LocalOptimizer(ModelAveragingOptimizer):
             warn_of_loss(type(self).__name__, self._comm.rank, f"{cause}; {advice}")
         self._restored_parameters = False
         is_idle = closure is None and all(parameter.grad is None for parameter in self._trained)
+        step, delay = self._steps + 1, self._rounds.delay
+        is_local = not any(self._is_due(step, first + late) for first in self._first_launches for late in (0, delay))
         for resets in self._resets:
-            resets.follow_edits(is_step=True, is_idle=is_idle)
+            resets.follow_edits(is_step=True, is_idle=is_idle, is_local=is_local)
+
+    def _is_due(self, step: int, first: int) -> bool:
+        """Whether `step` is the step `first`, or whole rounds after it."""
+        return step >= first and (step - first) % self._rounds.sync_every == 0
 
     def _communicate(self) -> None:
         self._steps += 1
@@ -114,8 +120,11 @@ class LocalOptimizer(ModelAveragingOptimizer):
             resets.follow_freezes(is_step=True)
         every, delay = self._rounds.sync_every, self._rounds.delay
         # Without a delay, ranks would wait for the comparison's latency before they could send pseudo-gradients.
-        if (self._steps + (0 if delay else every // 2)) % every == 0:
+        comparison = every if delay else every - every // 2
+        # The checksums are taken a step ahead, so that the comparison does not wait for a GPU.
+        if self._is_due(self._steps, comparison - 1 if comparison > delay + 1 else comparison):
             self._checksums.advance(every, chain(self._global_parameters(), self._model.buffers()))
+        if self._is_due(self._steps, comparison):
             self._options.post(self.own_options)
         if self._steps % every == delay:
             self._reconcile()
@@ -125,10 +134,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
             self._model.keep_buffers()
         for fragment, first in zip(self._fragments, self._first_launches, strict=True):
             fragment.differs = True
-            since = self._steps - first
-            if since >= 0 and since % every == 0:
+            if self._is_due(self._steps, first):
                 fragment.launch(self._rounds.kept)
-            if since >= delay and (since - delay) % every == 0:
+            if self._is_due(self._steps, first + delay):
                 fragment.merge(self._rounds.kept)
             fragment.resets.watch.record()
 

@@ -47,20 +47,21 @@ class Resets:
         self.watch = EditWatch(flat, shared, round_length)
         self.replaced: set[int] = set()  # These got new values since the last reconcile().
         self.changed: set[int] = set()  # These were replaced, frozen or unfrozen since then.
-        self.deferred: set[int] = set()  # These were replaced before steps without a gradient.
+        self.deferred: set[int] = set()  # These were replaced, and are reset in the next step that has a gradient.
         self.frozen: set[int] = set()
         self.pinned: set[int] = set()  # These are frozen, and no other rank is known to train them.
         self.stale: set[int] = set()  # For these, the mean in flight belongs to former values.
         self.is_due = False  # Some rank has announced a change.
         self._in_flight, self._uncompressed_average_count = False, 0
 
-    def follow_edits(self, *, is_step: bool, is_idle: bool = False) -> None:
+    def follow_edits(self, *, is_step: bool, is_idle: bool = False, is_local: bool = False) -> None:
         """Resets the global value of each parameter that the script has replaced.
 
         is_idle: the step has no gradients. A script that edits parameters before every such step is training them
         itself, so its edits count as progress and cause no reset.
+        is_local: the step neither launches nor merges a fragment, so a reset may be left to the next one.
         """
-        self.deferred |= self.watch.accept(self.pinned, is_step=is_step)
+        self.deferred |= self.watch.accept(self.pinned, is_step=is_step, may_be_late=is_local and not is_idle)
         if self.deferred and not (is_idle and self.watch.was_edited):
             self._reset(self.deferred)
             self.replaced |= self.deferred
@@ -163,6 +164,7 @@ class Resets:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's record of replaced and frozen parameters, with the state of its EditWatch."""
+        self.deferred |= self.watch.found_late()
         return {
             **{key: sorted(getattr(self, key)) for key in _SAVED_SETS},
             "is_due": self.is_due,

@@ -25,8 +25,8 @@ therefore differ in their last bits if CPUs or thread counts differ, which the r
 """
 
 import math
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -39,6 +39,8 @@ from .rounds import Rounds
 _RULE_VERSION = 3  # The version of the entry "update_rule" in a state dict.
 _FEW_RANKS, _MANY_RANKS = 4, 16  # Between these the gain grows with the root, which is the range that was measured.
 _MIN_ROW_LENGTH, _MIN_ROW_ENTRIES = 32, 3  # In a shorter or emptier row, all signs may agree by chance.
+# Parameters of one shape are stacked up to so many elements. On the CPU, copying more would cost more than it saves.
+_CPU_STACK, _GPU_STACK = 1 << 16, 1 << 25
 
 
 class _Gains(NamedTuple):
@@ -89,14 +91,21 @@ class UpdateRule:
         gain, gains = self._rounds.orthogonal_gain, self._gains()
         if gain is None:
             return
-        batch_elements = max(1 << 20, flat.count // 32)
-        for i, (part, weights) in enumerate(zip(flat.split(mean), flat.split(shared), strict=True)):
-            with _excluding_decay_only_lines(part, weights) if part.numel() else nullcontext():
-                if is_matrix(part):
-                    with nullcontext() if i in unmasked else _keeping_zeros(part, weights):
-                        add_orthogonalized_(part, gain * gains.mean, gain * gains.orthogonal, batch_elements)
+        stack_elements = _GPU_STACK if mean.is_cuda else _CPU_STACK
+        batch_elements = max(1 << 20, flat.count // 32, stack_elements)
+        changes, values = flat.split(mean), flat.split(shared)
+        for indices in _stacks(flat.shapes, unmasked, stack_elements):
+            parts = [changes[i] for i in indices]
+            change, weights = _stacked(parts), _stacked([values[i] for i in indices])
+            are_matrices = is_matrix(parts[0])
+            with _excluding_untrained(change, weights, keeps_zeros=are_matrices and indices[0] not in unmasked):
+                del weights
+                if are_matrices:
+                    add_orthogonalized_(change, gain * gains.mean, gain * gains.orthogonal, batch_elements)
                 else:
-                    part.mul_(gains.vectors)
+                    change.mul_(gains.vectors)
+            if len(parts) > 1:
+                torch._foreach_copy_(parts, change.view(-1, *parts[0].shape).unbind())
 
     def _gains(self) -> _Gains:
         # SGD is linear in the gradient, so the mean of its steps is already as long as a dense step.
@@ -122,36 +131,45 @@ class UpdateRule:
         self.ranks = state["ranks"]
 
 
-@contextmanager
-def _keeping_zeros(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """On exit, zeroes `change` wherever both it and `weights` were zero on entry.
+def _stacks(shapes: Sequence[torch.Size], unmasked: Collection[int], elements: int) -> Iterator[list[int]]:
+    """Yields the indices of parameters that are treated alike: one, or several with at most so many elements."""
+    kinds: dict[tuple[torch.Size, bool], list[int]] = {}
+    for i, shape in enumerate(shapes):
+        if shape.numel():
+            kinds.setdefault((shape, i in unmasked), []).append(i)
+    for (shape, _), indices in kinds.items():
+        size = max(1, elements // shape.numel())
+        yield from (indices[first : first + size] for first in range(0, len(indices), size))
 
-    Orthogonalization fills in such elements, but they may be pruned weights, which must stay zero.
+
+def _stacked(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Returns tensors of one shape as a stack of matrices, a vector as one row. A single tensor is not copied."""
+    rows = len(tensors[0]) if is_matrix(tensors[0]) else 1
+    return (torch.stack(tensors) if len(tensors) > 1 else tensors[0]).view(len(tensors), rows, -1)
+
+
+@contextmanager
+def _excluding_untrained(change: torch.Tensor, weights: torch.Tensor, *, keeps_zeros: bool) -> Iterator[None]:
+    """Keeps the gain from those parts of a stack of pseudo-gradients that no gradient has reached.
+
+    Rows and columns that hold only weight decay are zero inside the context. They are recognized by all their nonzero
+    entries having their weights' signs. Examples are an idle expert and the embedding of an unseen token.
+
+    keeps_zeros: on exit, `change` is zero wherever both it and `weights` were zero on entry. Orthogonalization fills in
+        such elements, but they may be pruned weights, which must stay zero.
     """
-    is_masked = None if weights.count_nonzero() == weights.numel() else weights.logical_or(change).logical_not_()
+    is_entry, is_zero = change != 0, weights == 0
+    is_learned = (change.signbit() != weights.signbit()).logical_or_(is_zero).logical_and_(is_entry)
+    is_masked = is_zero.logical_and_(~is_entry) if keeps_zeros and is_zero.any() else None
+    kept = []
+    for lines, entries, learned in (change, is_entry, is_learned), (change.mT, is_entry.mT, is_learned.mT):
+        if lines.shape[-1] >= _MIN_ROW_LENGTH and len(found := (~learned.any(-1)).nonzero()):
+            at = found[entries[found.unbind(1)].count_nonzero(1) >= _MIN_ROW_ENTRIES].unbind(1)
+            kept.append((lines, at, lines[at]))
+            lines[at] = 0
+    del weights, is_entry, is_zero, is_learned, entries, learned
     yield
     if is_masked is not None:
         change.masked_fill_(is_masked, 0)
-
-
-@contextmanager
-def _excluding_decay_only_lines(change: torch.Tensor, weights: torch.Tensor) -> Iterator[None]:
-    """Temporarily zeroes the rows and columns of a pseudo-gradient that hold only weight decay, so they are not scaled.
-
-    They are recognized by all their nonzero entries having their weights' signs. Examples are an idle expert and the
-    embedding of an unseen token.
-    """
-    matrix, weights = (each.view(len(change) if is_matrix(change) else 1, -1) for each in (change, weights))
-    is_entry = matrix != 0
-    is_learned = (matrix.signbit() != weights.signbit()).logical_or_(weights == 0).logical_and_(is_entry)
-    kept = []
-    for dim in (0, 1):
-        if matrix.shape[1 - dim] >= _MIN_ROW_LENGTH:
-            lines = (~is_learned.any(1 - dim)).nonzero().flatten()
-            lines = lines[is_entry.index_select(dim, lines).count_nonzero(1 - dim) >= _MIN_ROW_ENTRIES]
-            kept.append((dim, lines, matrix.index_select(dim, lines)))
-            matrix.index_fill_(dim, lines, 0)
-    del is_entry, is_learned
-    yield
-    for dim, lines, values in kept:
-        matrix.index_add_(dim, lines, values)
+    for lines, at, values in kept:
+        lines[at] += values

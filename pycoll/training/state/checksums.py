@@ -11,6 +11,7 @@ from ...comm import Communicator
 from ...errors import MismatchError
 from ...runtime.environment.settings import on_divergence
 from ...runtime.messages.agreement import all_equal, extremes_of
+from .host_copy import HostCopy
 
 if TYPE_CHECKING:
     import torch
@@ -35,21 +36,22 @@ class Checksums:
         self._interval = INTERVAL
         self._steps_since_checksums = 1  # The checksums are then ready in the step before a comparison.
         self._names: list[str] = []
-        self._latest_checksums: torch.Tensor | None = None
+        self._latest_checksums: HostCopy | None = None
 
     def advance(self, steps: int, named: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
         self._steps_since_checksums += steps
         if self.is_on and self._steps_since_checksums >= self._interval:
             self._steps_since_checksums = 0
-            self._names, self._latest_checksums = _checksums(named)
+            self._names, sums = _checksums(named)
+            self._latest_checksums = None if sums is None else HostCopy(sums)
 
     def latest(self) -> dict[str, int]:
         """Returns the latest checksums, by the tensors' names."""
         return (
             {}
             if self._latest_checksums is None
-            else dict(zip(self._names, self._latest_checksums.tolist(), strict=True))
+            else dict(zip(self._names, self._latest_checksums.get().tolist(), strict=True))
         )
 
     def discard(self) -> None:
