@@ -81,10 +81,14 @@ class _LowRank:
         return lambda *_: _launch(self._matrices, 32, LOW_RANK_KERNELS[name])
 
 
-def _count_nonzero(matrices: list[torch.Tensor]) -> list[int]:
-    """torch compares and sums each matrix in two kernels, and the host waits for their stack."""
-    counts.update({"torch kernels": 2 * len(matrices) + 1, "waits": 1})
-    return [matrix.numel() for matrix in matrices]
+class _ZeroCounts:
+    """torch counts each matrix in at most one kernel, and their stack is read without a wait."""
+
+    are_on_gpu = True
+
+    def __init__(self, matrices: list[torch.Tensor]) -> None:
+        counts["torch kernels"] += len(matrices) + 1
+        self.zeros = lambda: [0] * len(matrices)
 
 
 class _Finished(dist.Work):
@@ -179,7 +183,7 @@ def two_machines(gpus: int) -> Iterator[None]:
             (HookState, "_travels_by", lambda self, group: True),
             (slices, "_core", SimpleNamespace(Payloads=_Payloads)),
             (factored_bucket, "_core", SimpleNamespace(LowRank=_LowRank)),
-            (zero_weights, "_count_nonzero", _count_nonzero),
+            (zero_weights, "_Counts", _ZeroCounts),
             (low_rank, "check_storage", lambda *_: None),
             (low_rank, "plain_arithmetic", lambda like: torch.autocast("cpu", enabled=False)),
         ):

@@ -10,6 +10,7 @@ their gradients differ.
 """
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
@@ -51,7 +52,8 @@ class LowRankMean:
         if feedback.residual is not None and any(each.is_mask or each.rows is not None for each in found):
             self._clear_masked(feedback.residual, matrices, found)
         overlap.send_ready()
-        work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0])
+        correct = partial(zeros.clear_newly_masked, self._parameters, matrices)
+        work = LowRankWork(start_factored_mean(channel, matrices, **encoding), channel, overlap, matrices[0], correct)
         overlap.unfinished.append(work)
         return work
 
@@ -74,10 +76,14 @@ class LowRankWork:
 
     Errors are stored and raised by wait(), not in the backward pass, so that surviving ranks can recover from the loss
     of a rank.
+
+    correct: is called once the means are written.
     """
 
-    def __init__(self, run: Any, channel: Channel, overlap: BucketOverlap, like: torch.Tensor) -> None:
-        self._run, self._channel, self._overlap = run, channel, overlap
+    def __init__(
+        self, run: Any, channel: Channel, overlap: BucketOverlap, like: torch.Tensor, correct: Callable[[], None]
+    ) -> None:
+        self._run, self._channel, self._overlap, self._correct = run, channel, overlap, correct
         self._stream = stream_of(like)
         self._error: Error | None = None
         self._callbacks: list[Callable[[], None]] = []
@@ -93,6 +99,7 @@ class LowRankWork:
 
     def finish(self) -> None:
         self._run_keeping_error(self._run.wait)
+        self._run_keeping_error(self._correct)
         self._run = None
         while self._callbacks:
             self._callbacks.pop()()

@@ -94,6 +94,7 @@ class Reducer:
         """Reduces over this channel from now on. The caller must restart any pass that a lost rank has interrupted."""
         self.channel = channel
         self.overlap.unfinished.clear()
+        self._zero_weight_finder = None  # Ranks that join know nothing of earlier passes.
 
     def takes(self, parameter: Any) -> bool:
         """True if the parameter's gradient is compressed."""
