@@ -16,6 +16,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import pycoll
 from pycoll.codec.factored_bucket import FIRST_RULE, FactorPlan
 from pycoll.codec.host_products import HostProducts
+from pycoll.codec.matrices import put_product
 from pycoll.training.gradients.auto import auto_codec
 from pycoll.training.gradients.auto.step_timer import StepTimer
 from pycoll.training.gradients.feedback_rule import encoding_for
@@ -77,7 +78,13 @@ def the_last_product_is_exact_with_factors_of_any_size():
     assert np.array_equal(out.cpu().double().numpy(), mean.T @ basis)
 
 
+def put_product_as_on_a_gpu(x, rows, a, b, adds):
+    a, b = (((each.view(torch.int32) + 0x1000) & ~0x1FFF).view(torch.float32) for each in (a, b))
+    put_product(x, rows, a, b, adds=adds)
+
+
 @case
+@patch("pycoll.codec.host_products.put_product", put_product_as_on_a_gpu)
 def means_and_residuals_are_near_those_of_the_cpu():
     def gradients(step, dtype):
         """All ranks have the same. Means of unequal steps would turn last bits into other roundings much sooner."""
