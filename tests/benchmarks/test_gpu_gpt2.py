@@ -18,7 +18,7 @@ from gpu.targets import TARGETS
 from support.launch import check_command, run_command
 
 needs_hosts = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
-COMMAND = [sys.executable, BENCH / "run.py", "gpt2", "--tiny", "--steps", "10", "--links", "1gbit"]
+COMMAND = [sys.executable, BENCH / "run.py", "gpt2", "--tiny", "--batch", "2", "--steps", "10", "--links", "1gbit"]
 
 
 def run_of(part, method, curve=((0, 9), (10, 5)), link="none", **result):
@@ -79,19 +79,23 @@ def test_a_wrong_run_gives_no_figure(result, why):
 
 @pytest.mark.slow
 @needs_hosts
-def test_all_parts_run_and_a_failure_spares_the_other_runs(tmp_path):
-    file = tmp_path / "gpt2.json"
-    check_command([*COMMAND, "--json", file], 400)
+def test_a_failure_spares_the_other_runs_and_a_later_part_joins_the_file(tmp_path):
+    file, methods = tmp_path / "gpt2.json", ["nonsense", "powersgd:7,one-bucket", "lowrank:0.25", "sparseloco"]
+    ended = run_command([*COMMAND, "--json", file, "--cost", *methods], 250)
+    assert ended.returncode == 1 and '"failed": "cost, nonsense' in ended.stdout, ended
+    check_command([*COMMAND, "--json", file, "--loss", "bf16", "auto"], 250)
     document = json.loads(file.read_text())
-    wanted = {"", "step", "lowrank", "powersgd", "1 Gbit/s", "graph breaks"}
-    assert {each["target"] for each in document["results"]} == wanted
-    assert [each["reached"] for each in document["results"] if each["target"] == "graph breaks"] == [True]
-    sent = {run["method"]: run["sent_bytes"] for run in document["runs"] if run["part"] == "cost"}
-    assert sent["silent"] < sent["lowrank:0.25"] < sent["elias:2"] < sent["bf16"]
-    assert all("auto" in "".join(run["log"]) for run in document["runs"] if run["method"] == "auto")
+    runs = {run["method"]: run for run in document["runs"]}
+    assert [method for method, run in runs.items() if summary.why_wrong(run)] == ["nonsense"]
+    assert {each["target"] for each in document["results"]} == {"", "step", "lowrank", "powersgd", "1 Gbit/s"}
+    assert runs["silent"]["replicas_differ_by"] > summary.MOST_DIFFERENCE
+    assert runs["silent"]["sent_bytes"] < runs["lowrank:0.25"]["sent_bytes"] < runs["nccl"]["sent_bytes"] / 4
+    assert 'codec="auto" trains with' in "".join(runs["auto"]["log"])
 
-    ended = run_command([*COMMAND, "--json", file, "--cost", "nonsense", "int8"], 150)
-    runs = json.loads(file.read_text())["runs"]
-    assert len(runs) == len(document["runs"]) + 2
-    assert ended.returncode == 1, ended
-    assert [(run["method"], "failed" in run) for run in runs[-2:]] == [("nonsense", True), ("int8", False)]
+
+@pytest.mark.slow
+@needs_hosts
+def test_auto_adds_no_graph_break(tmp_path):
+    check_command([*COMMAND, "--json", tmp_path / "gpt2.json", "--graph-breaks"], 400)
+    results = json.loads((tmp_path / "gpt2.json").read_text())["results"]
+    assert [each["value"] for each in results if each["target"] == "graph breaks"] == [0]

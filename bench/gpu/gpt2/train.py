@@ -93,7 +93,7 @@ class Training:
         """Returns each step's "seconds", the "curve" of (step, held-out loss), and what checks them."""
         plan, seconds, curve = self.plan, [], [(0, self.held_out_loss())]
         if plan.compile:
-            self.model = torch.compile(self.model, backend="aot_eager")  # No backend changes the graph breaks.
+            self.model = torch.compile(self.model, backend="eager")  # No backend changes the graph breaks.
         while self._done < plan.steps and curve[-1][1] > plan.goal:
             seconds.append(self.step())
             if self._done % plan.evaluate_every == 0 or self._done == plan.steps:
