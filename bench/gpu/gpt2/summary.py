@@ -11,6 +11,7 @@ from ..figures import Figure
 from .methods import AUTO, DENSE, LOW_RANK, ONE_BUCKET, POWERSGD, POWERSGD_DENSE_STEPS, SILENT, SPARSELOCO
 
 Runs = Sequence[dict[str, Any]]
+Times = dict[str, float]  # the seconds of each peer that has reached the loss
 ROUND = 8  # SparseLoCo's steps between two synchronizations
 MOST_DIFFERENCE = 1e-5  # between replicas. A step of AdamW moves a weight by about the learning rate, 6e-4.
 COST_TARGETS = {"elias:2": "step", SPARSELOCO: "step", LOW_RANK: "lowrank"}
@@ -77,7 +78,7 @@ def _times_to_loss(runs: Runs) -> Iterator[Figure]:
         if run["method"] != AUTO:
             peers.setdefault(run["method"].removesuffix(ONE_BUCKET), []).append(run)
     for link, dense_step in dense["step_seconds"].items():
-        times, steady_times = [], []
+        times, steady_times = {}, {}
         for method, alike in peers.items():
             curve = max((run["curve"] for run in alike), key=lambda curve: curve[-1][0])
             step = min(run["step_seconds"][link] for run in alike)
@@ -85,24 +86,29 @@ def _times_to_loss(runs: Runs) -> Iterator[Figure]:
             if (steps := steps_to(goal, curve)) is None:
                 yield Figure(f"{link}, {method}: {_not_reached(curve)}", start + curve[-1][0] * step, "s")
                 continue
-            times.append(start + steps * step)
-            steady_times.append(steps * step)
-            yield Figure(f"{link}, {method}: estimated from {steps:.0f} steps of {1e3 * step:.0f} ms", times[-1], "s")
+            times[method], steady_times[method] = start + steps * step, steps * step
+            what = f"{link}, {method}: estimated from {steps:.0f} steps of {1e3 * step:.0f} ms"
+            yield Figure(what, times[method], "s")
         for run in runs:
             if (run["method"], run["link"]) == (AUTO, link):
-                yield from _auto(run, goal, min(times), min(steady_times))
+                yield from _auto(run, goal, times, steady_times)
 
 
-def _auto(run: dict[str, Any], goal: float, best: float, best_steady: float) -> Iterator[Figure]:
+def _auto(run: dict[str, Any], goal: float, times: Times, steady_times: Times) -> Iterator[Figure]:
     name, seconds, target = f"{run['link']}, {AUTO}", run["seconds"], LINK_TARGETS.get(run["link"], "")
     if (steps := steps_to(goal, run["curve"])) is None:
         yield Figure(f"{name}: {_not_reached(run['curve'])}", sum(seconds), "s", target=target)
         return
     taken = float(np.interp(steps, range(len(seconds) + 1), np.cumsum([0, *seconds])))
-    yield Figure(f"{name}: measured in {steps:.0f} steps", taken, "s", best / taken, "the best peer's speed", target)
+    yield _beside_best(f"{name}: measured in {steps:.0f} steps", taken, times, target)
     step = statistics.mean(seconds[len(seconds) // 2 :])
     what = f"{name}, without anyone's start-up: estimated from {steps:.0f} steps of {1e3 * step:.0f} ms"
-    yield Figure(what, steps * step, "s", best_steady / (steps * step), "the best peer's speed")
+    yield _beside_best(what, steps * step, steady_times)
+
+
+def _beside_best(what: str, seconds: float, times: Times, target: str = "") -> Figure:
+    best = min(times, key=times.__getitem__)
+    return Figure(what, seconds, "s", times[best] / seconds, f"the speed of {best}, the best of {len(times)}", target)
 
 
 def _not_reached(curve: Sequence[Sequence[float]]) -> str:
