@@ -28,7 +28,9 @@ PIP = $(1)/bin/python -m pip --disable-pip-version-check --quiet
 INSTALL = $(PIP) install --no-compile
 unexport PYTHONDONTWRITEBYTECODE
 # Several files at a time, since tests also wait. In the order of tests/tiers.py: long files first.
-PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),4,3) --dist loadfile --no-loadscope-reorder --durations=30
+PYTEST = $(1)/bin/pytest tests --jobs $(if $(IS_SHORT),4,3) --dist loadfile --no-loadscope-reorder $(DURATIONS)
+# The log names the slowest tests, and build/TARGET.xml has the seconds of each.
+DURATIONS = --durations=30 --junitxml=build/$@.xml
 # CMake reads these when it first configures a folder.
 ifneq ($(shell command -v ccache),)
 export CMAKE_CXX_COMPILER_LAUNCHER ?= ccache
@@ -107,24 +109,29 @@ check: build/core $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/test $(OPENMPI)/li
 	.venv/bin/python tools/check_python_layers.py
 	PYCOLL_TEST_QUICK=1 $(call PYTEST,.venv) -m quick $(PYTEST_ARGS)
 
+# What `make test` adds to its fixed suite: stages of tests/changes.py, such as STAGES=mock,mpich,optim.
+STAGES :=
+unexport STAGES
+has_stage = $(filter $(1),$(subst $(comma), ,$(STAGES)))
+# A mock that was built once is loaded by all tests, so it is kept up to date.
+MOCK = $(if $(call has_stage,mock)$(wildcard build/cuda_stand_in),stand-in)
 # Tests that need one of these are skipped without it.
 OPTIONAL_PACKAGES ?= frameworks viewers proxy cupy torchft
-TEST_PACKAGES := $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) $(MPICH)/setup
-PY_TEST_NEEDS := $(TEST_PACKAGES) stand-in
+TEST_PACKAGES = $(addprefix $(OPENMPI)/,demo test $(filter-out $(if $(call has_stage,mock),,cupy),$(OPTIONAL_PACKAGES)))
 # MORE_PACKAGES names further stamps that pip is to make meanwhile.
 # pip and CMake keep only one processor busy, so the C++ tests are compiled by what they leave.
 # A pipe keeps both within reach of Ctrl-C.
 test-build: build/core
-	@nice -n 19 $(MAKE) -s cpp-test ONLY_BUILD=1 >&2 | { $(MAKE) -s $(TEST_PACKAGES) $(MORE_PACKAGES) && $(MAKE) -s stand-in; }
+	@nice -n 19 $(MAKE) -s cpp-test ONLY_BUILD=1 >&2 | { $(MAKE) -s $(TEST_PACKAGES) $(MORE_PACKAGES) && $(MAKE) -s $(OPENMPI)/build $(MOCK); }
 
 # What ranks do in shared memory does not depend on who started them, but for the starting itself; nor does Python.
 UNDER_MPICH := -k "bootstrap or not (shm or optim or advise or choices or instructions or memory or overlap or \
   federated or gossip or server or mapreduce or device or cuda or nccl)"
 
 # The tests under MPICH mostly wait, so one process runs them beside the others. A pipe keeps both within reach of Ctrl-C.
-python_tests = trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
-  .venv-mpich/bin/pytest tests -m "mpi$(if $(1), and ($(1)))" $(UNDER_MPICH) $(2) $(PYTEST_ARGS) >build/mpich-test.log 2>&1 \
-  | $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
+python_tests = $(if $(call has_stage,mpich),trap 'echo "Under MPICH:"; cat build/mpich-test.log' EXIT; \
+  .venv-mpich/bin/pytest tests -m "mpi$(if $(1), and ($(1)))" $(UNDER_MPICH) --junitxml=build/$@-mpich.xml $(2) $(PYTEST_ARGS) \
+  >build/mpich-test.log 2>&1 |) $(call PYTEST,.venv) -m "$(1)" $(2) $(PYTEST_ARGS)
 # $(call run_tests,OPTIONS OF CTEST,MARKERS,OPTIONS OF PYTEST) runs the C++ and the Python tests, and sums them up.
 # The few C++ tests of a plain `make test` run while pytest collects.
 define run_tests
@@ -136,27 +143,16 @@ define run_tests
 	  /^=+ .* in [0-9.]+s/ {gsub(/^=+ | =+$$|[0-9]+ deselected, |, [0-9]+ deselected/, ""); print "Python under " mpi ": " $$0}' build/$@-python.log
 	@echo "build/$@-python.log has the slowest tests, and why any were skipped."
 endef
-MARKERS := not slow and not extended
-# `make test EXTENDED=1` includes extended-test, and collects the tests once for both.
-ifdef EXTENDED
-MARKERS := ($(MARKERS)) or (extended and not campaign)
-endif
-unexport EXTENDED
 # These take almost half of the C++ tests' time.
 EXTENDED_CPP := ^test_(many_ranks|far_tcp|redial|sparse_link|device_compressed|selection)$$
-test extended-test slow-test: export PYCOLL_TEST_QUICK ?= 1
-test: IS_SHORT = $(if $(EXTENDED),,$(MARKERS))
-test: test-build ## C++ and Python tests: the core in depth, under both Open MPI and MPICH, each other system briefly, and new tests
-	$(call run_tests,$(if $(IS_SHORT),-E '$(EXTENDED_CPP)'),$(MARKERS),--base=$(BASE))
-ifneq ($(MARKERS),)
-	@echo 'Left to `make slow-test`: slow tests, most older tests outside the core$(if $(EXTENDED),,$(comma) and in C++ $(EXTENDED_CPP:^%$$=%)).'
-endif
-	@sed -n '/^Under MPICH:/q; /^Not run: /p' build/$@-python.log
+test slow-test: export PYCOLL_TEST_QUICK ?= 1
+test: IS_SHORT = $(if $(STAGES),,yes)
+test: test-build ## C++ and Python tests: a gradient's path in depth, and each other system briefly
+	$(call run_tests,$(if $(call has_stage,cpp),,-E '$(EXTENDED_CPP)'),,--stages=$(STAGES))
+	@$(if $(STAGES),,echo 'This was the short suite. `.ci/run` adds what a change can break, and `make release-checks` runs all.')
 
-extended-test: test-build ## the part of slow-test that CI runs: the rest of the core, and in depth what has changed since BASE
-	$(call run_tests,-R '$(EXTENDED_CPP)',extended and not campaign,--base=$(BASE))
-
-slow-test: test-build ## all that test leaves out, except campaigns: other systems, sweeps, the guide, frameworks, whole trainings
+slow-test: STAGES := mock,mpich
+slow-test: test-build ## the slow and the extended tests: other systems in depth, sweeps, the guide, frameworks, whole trainings
 	$(call run_tests,-R '$(EXTENDED_CPP)',(slow or extended) and not campaign)
 
 # The HTTP proxy that federations are tested with. Where it cannot be had, those tests are skipped.
@@ -181,7 +177,7 @@ $(OPENMPI)/torchft: requirements/torchft.txt | $(OPENMPI)/setup
 	if ($(call step,torchft,Installing $<,$(call INSTALL,.venv) --no-deps --only-binary :all: --python-version 3.13 --target .venv/torchft -r $<)); \
 	  then touch $@; else echo "$<: not installed, its tests are skipped"; fi
 
-py-test: $(PY_TEST_NEEDS)
+py-test: $(addprefix $(OPENMPI)/,demo test $(OPTIONAL_PACKAGES)) stand-in
 	$(call PYTEST,.venv) $(PYTEST_ARGS)
 
 # ---- C++ tests, plain and under sanitizers: $(call cpp_tests,NAME,SANITIZERS,ENVIRONMENT,WHICH,TARGETS)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # What `make pythons-test` runs. It needs micromamba, but not root. The arguments choose among these parts:
-#   oldest  `make test` on Python 3.14 with the oldest compiler, CMake and packages that pycoll declares
-#   newest  `make test` on Python 3.15 with conda-forge's newest GCC
+#   oldest  the core's tests on Python 3.14 with the oldest compiler, CMake and packages that pycoll declares
+#   newest  the core's tests on Python 3.15 with conda-forge's newest GCC
 #   clang   uv installs pycoll from a git URL with clang, and the README's three uses run outside the checkout
 # Each part gets its own clone of the tracked files, in build/pythons. Optional packages are left out, so their tests
 # must be skipped.
@@ -35,7 +35,7 @@ pip_install() { python -m pip install -q --disable-pip-version-check --root-user
 
 make_test() {
   echo "=== $(python --version), $(c++ --version | head -1), $(cmake --version 2>/dev/null | head -1)"
-  make "${TARGET:-test}" PYTHON="$tools/bin/python" PYCOLL_CUDA=OFF OPTIONAL_PACKAGES= PYTEST_ARGS="${PYTEST_ARGS:-}"
+  make "${TARGET:-test}" STAGES=core,mpich PYTHON="$tools/bin/python" PYCOLL_CUDA=OFF OPTIONAL_PACKAGES= PYTEST_ARGS="${PYTEST_ARGS:-}"
 }
 
 oldest() {

@@ -8,7 +8,6 @@ permissions:
 jobs:
   test:
     uses: ./.github/workflows/ci.yml
-    with: {release: true}
   build:
     strategy:
       matrix:

@@ -29,7 +29,7 @@ class Start:
         self.marks: list[Any] = []
 
     def extended(self) -> Start:
-        """Leaves this start to `make extended-test`, which CI runs."""
+        """Leaves this start to CI, where its folder runs in depth."""
         self.marks.append(pytest.mark.extended)
         return self
 

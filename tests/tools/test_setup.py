@@ -42,8 +42,9 @@ def test_an_environment_without_pip_is_completed(tmp_path):
     assert done.returncode == 0 and "pip install" not in done.stdout and (tmp_path / ".venv/bin/pip").exists(), done
 
 
+@pytest.mark.parametrize("stages", ["", "cpp,mpich"])
 @pytest.mark.parametrize("failing", ["", "ctest", ".venv/bin/pytest", ".venv-mpich/bin/pytest"])
-def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_path):
+def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, stages, tmp_path):
     copy_makefiles(tmp_path)
     (tmp_path / "build" / "cpp").mkdir(parents=True)
     for program, summary in {
@@ -55,20 +56,21 @@ def test_make_test_shows_stages_and_a_summary_or_else_the_failure(failing, tmp_p
         mock.write_text(f"#!/bin/sh\necho 'details of {program}'; echo '{summary}'; exit {int(program == failing)}\n")
         mock.chmod(0o755)
     env = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
-    done = run_command(["make", "-o", "test-build", "test", f"CTEST={tmp_path / 'ctest'}"], cwd=tmp_path, env=env)
-    if failing:
+    line = ["make", "-o", "test-build", "test", f"CTEST={tmp_path / 'ctest'}", f"STAGES={stages}"]
+    done = run_command(line, cwd=tmp_path, env=env)
+    if failing and (stages or "mpich" not in failing):
         assert done.returncode and f"details of {failing}" in done.stdout, done
         return
     assert done.returncode == 0, done
-    *lines, log, left_out = done.stdout.splitlines()
-    assert log.startswith("build/test-python.log") and left_out.startswith("Left to `make slow-test`")
+    lines = done.stdout.partition("build/test-python.log")[0].splitlines()
+    assert ("This was the short suite" in done.stdout) == (not stages)
     assert sorted(lines[:2]) + lines[2:] == [
         "Running the C++ tests ...",
         "Running the Python tests ...",
         "",
         "C++: 100% tests passed, 0 tests failed out of 5",
         "Python under Open MPI: 7 passed, 1 skipped in 2.00s",
-        "Python under MPICH: 3 passed in 1.00s",
+        *(["Python under MPICH: 3 passed in 1.00s"] if stages else []),
     ]
 
 

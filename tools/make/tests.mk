@@ -1,13 +1,16 @@
 # The tests that go beyond `make test`. docs/internals/testing.md explains them.
 
-release-checks: ## the whole of each stage that .ci/run shortens, and the random programs of messages; it resumes; root
-	@tools/run_stages.sh build/release-checks slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan message-programs slurm-test
+release-checks: ## all tests but the campaigns, the linters, the wheel, the sanitizers and Slurm; it resumes; root
+	@tools/run_stages.sh build/release-checks "test STAGES=mock,mpich" lint wheel-test slow-test "keras-test PYCOLL_TEST_QUICK=1" asan tsan \
+	  message-programs slurm-test
 
 message-programs: $(OPENMPI)/build $(OPENMPI)/test ## 2,000 random programs of messages, none of which may stall; root
 	cd tests && $(CURDIR)/.venv/bin/python -m message_programs
 
-campaigns: ## every test, with more seeds, ranks and sizes, and the long experiments
-	PYCOLL_TEST_QUICK=0 $(MAKE) test MARKERS=
+campaigns: STAGES := mock,mpich
+campaigns: export PYCOLL_TEST_QUICK := 0
+campaigns: test-build ## every test, with more seeds, ranks and sizes, and the long experiments
+	$(call run_tests)
 	$(MAKE) asan
 
 DEVICE_DIFFERENTIAL ?=
@@ -133,7 +136,7 @@ optimizers-test: $(OPENMPI)/build .venvs/optimizers/.stamps/setup ## every optim
 
 # PYCOLL_TEST_QUICK=1 runs a part of the tests, and no benchmark.
 keras-test: $(OPENMPI)/build .venv-keras/.stamps/oldest ## Keras on TensorFlow, JAX and torch, and JAX's own collectives: tests, then benchmarks, which need root
-	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(PYTEST_ARGS)
+	$(LOOPBACK_ONLY) .venv-keras/bin/python -m pytest tests/keras_tests/check_keras.py tests/jax_tests/test_jax_keras.py $(DURATIONS) $(PYTEST_ARGS)
 ifneq ($(PYCOLL_TEST_QUICK),1)
 	.venv-keras/bin/python bench/run.py keras_steps --json out/keras-steps.json
 	.venv-keras/bin/python bench/run.py jax_collectives --json out/jax-collectives.json
