@@ -123,6 +123,16 @@ TEST("device: top-k goes every way that it has, and the result is the same") {
   }
 }
 
+TEST("device: top-k orders the candidates of several groups of tiles, some of them empty and some full") {
+  const size_t count = (device::kThreads + 9) * device::kTile + 5, k = count / 50;
+  auto in = make(Data::normal, count, 1);
+  std::fill_n(in.begin() + 3 * device::kTile, 20 * device::kTile, 0.0f);
+  for (size_t i = 0; i < device::kTile; ++i) in[device::kThreads * device::kTile - 100 + i] = float(10 + i);
+  Topk topk;
+  topk.step(in, k, 1, "several groups");
+  CHECK(!topk.from_array && topk.candidates > k, "candidates ", topk.candidates);
+}
+
 TEST("device: the margin of top-k adapts to where the next threshold is") {
   const size_t count = 40000, k = 400;
   Topk topk;
