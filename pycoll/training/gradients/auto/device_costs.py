@@ -13,6 +13,7 @@ _MAX_ELEMENTS = 1 << 22  # A GPU takes longer for so many than its host does to 
 _REPEATS = 3
 # A matrix of so many elements exceeds a processor's cache, or keeps a GPU busy.
 _MAX_FACTORED_ELEMENTS, _MAX_FACTORED_ELEMENTS_ON_GPU = 1 << 22, 1 << 25
+_BUCKET_ELEMENTS = 1 << 23  # A GPU factors the matrices of a bucket together, in little more time than one.
 
 
 def kernel_seconds(codec: Codec, like: Any, count: int) -> float:
@@ -50,19 +51,21 @@ def factor_seconds(like: Any, shape: tuple[int, int], rank: int) -> float:
     length = max(
         min(length, (_MAX_FACTORED_ELEMENTS_ON_GPU if like.is_cuda else _MAX_FACTORED_ELEMENTS) // width), rank
     )
+    each = length * width
+    count = each * (max(_BUCKET_ELEMENTS // each, 1) if like.is_cuda else 1)
+    plan = FactorPlan([(length, width, rank, first) for first in range(0, count, each)], count, LATEST_RULE, 4.0, 0, 2)
     with torch.no_grad(), plain_arithmetic(like):
-        x = torch.arange(length * width, dtype=torch.float32, device=like.device).sin_().to(like.dtype)
-        residual, out = torch.zeros_like(x, dtype=torch.float32), torch.empty_like(x)
-        plan = FactorPlan([(length, width, rank, 0)], x.numel(), LATEST_RULE, 4.0, 0, 2)
+        x = torch.arange(count, dtype=torch.float32, device=like.device).sin_().to(like.dtype)
+        residual, gradients, outs = torch.zeros_like(x, dtype=torch.float32), x.split(each), x.clone().split(each)
 
         def factor() -> None:
-            bucket = FactoredBucket(plan, [x], [out], residual)
-            bucket.make_short([None])
+            bucket = FactoredBucket(plan, gradients, outs, residual)
+            bucket.make_short([None] * len(gradients))
             long, _, means = bucket.make_long()
             means.copy_(long)
             bucket.finish(1)
 
-        return _min_seconds(factor, x) / x.numel()
+        return _min_seconds(factor, x) / count
 
 
 def _min_seconds(call: Callable[[], object], like: Any) -> float:
