@@ -141,7 +141,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         device_types: Any = None,
     ) -> ProcessGroup | None:
         """Creates a subgroup of `ranks`, in the given order. Collective over `ranks`; any other rank gets None."""
-        name = self._name_of_split(ranks, group_name)
+        name = self._name_of_split(ranks)
         if self._comm.rank not in ranks:
             return None
         part = make_group(
@@ -149,17 +149,20 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
             ranks.index(self._comm.rank),
             len(ranks),
             as_seconds(timeout) if timeout else self._comm.timeout,
-            name,
+            group_name or name,
             [self._comm.world_rank(rank) for rank in ranks],
             replaces=self.replaces,
         )
         part.setGroupDesc(group_desc or "undefined")
         return part
 
-    def _name_of_split(self, ranks: list[int], given: str | None) -> str:
-        """Returns the next subgroup's name. All ranks of this group must call it for each split."""
+    def _name_of_split(self, ranks: list[int]) -> str:
+        """Returns a name for the next subgroup that its ranks agree on. All of this group's call it for each split.
+
+        torch's own name may differ between them, since older releases hash the number of a rank's groups into it.
+        """
         self._split_count += 1
-        return given or f"{self._name}:split:{self._split_count}:{'-'.join(map(str, ranks))}"
+        return f"{self._name}:split:{self._split_count}:{'-'.join(map(str, ranks))}"
 
     # ---- Timeouts
 

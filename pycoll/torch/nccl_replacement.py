@@ -47,10 +47,12 @@ class NcclReplacement(ProcessGroup):
         device_types: Any = None,
     ) -> Any:
         """Creates a subgroup as new_group() would, so that one within a machine gets NCCL. Collective over `ranks`."""
-        name = self._name_of_split(ranks, group_name)
+        name = self._name_of_split(ranks)
         if self._comm.rank not in ranks:
             return None
-        return split_off(self, ranks, name, as_seconds(timeout) if timeout else self._comm.timeout, opts, group_desc)
+        part = split_off(self, ranks, name, as_seconds(timeout) if timeout else self._comm.timeout, opts, group_desc)
+        part._set_group_name(group_name or name)
+        return part
 
     def report_fast_network(self) -> None:
         """Prints the option that keeps NCCL, if the network may be faster than TLS."""

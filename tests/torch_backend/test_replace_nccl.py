@@ -98,6 +98,8 @@ def test_a_subgroup_within_a_machine_stays_on_nccl_and_on_the_scripts_gpu(tmp_pa
 def test_splits_are_made_as_subgroups_are(tmp_path):
     def body(init):
         world = init("nccl", device_id=GPU)
+        name_of = c10d._hash_ranks_to_str  # In older releases of torch, ranks may name a split differently.
+        c10d._hash_ranks_to_str = lambda ranks: f"{name_of(ranks)}-{world.rank()}"
         near, far = (dist.split_group(split_ranks=parts) for parts in ([[0, 1], [2, 3]], [[0, 2], [1, 3]]))
         assert started == [GPU] and type(near) is dist.ProcessGroup and is_ours(far)
         assert dist.get_process_group_ranks(far) == [world.rank() % 2, world.rank() % 2 + 2]
