@@ -140,8 +140,8 @@ def _must_replace_nccl(nccl: str, names: set[str], arguments: dict[str, Any], lo
         plaintext.refuse_nccl(obstacle)
     from pycoll.torch.machines import spans_machines
 
-    place = (arguments[name] for name in ("store", "group_rank", "group_size", "group_name", "timeout"))
-    if not spans_machines(*place, members, nccl):
+    rank, size, name = arguments["group_rank"], arguments["group_size"], arguments["group_name"]
+    if not spans_machines(arguments["store"], rank, size, name, arguments["timeout"], members or (), nccl):
         return False
     if others := names - {nccl, "gloo", "pycoll"}:
         plaintext.refuse_nccl(Obstacle(f'it also has the backend "{others.pop()}"', "give that a group of its own"))

@@ -1,10 +1,10 @@
-"""DistributedDataParallel over NCCL, with one process for each GPU. It does not import pycoll.
+"""DistributedDataParallel as it is written for NCCL, with one process for each GPU. It does not import pycoll.
 
     PYCOLL_CODEC=int8 torchrun --nnodes 2 --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint gpu1:29400 gpu_ddp.py
 
 Run that on both machines, which need pycoll's CUDA kernels. Rank 0 logs that DDP compresses its gradients, and prints a
 falling loss. For each bucket, the GPUs of a machine first add their gradients exactly, and only these sums are encoded.
-NCCL carries all data, on a side stream beside the backward pass. With PYCOLL_CODEC=auto, pycoll chooses the codec.
+pycoll carries all data with TLS, unless PYCOLL_KEEP_NCCL=1 leaves it to NCCL. PYCOLL_CODEC=auto chooses the codec.
 """
 
 import os

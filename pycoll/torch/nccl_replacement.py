@@ -14,12 +14,17 @@ from ..runtime.environment.mpi_network import fast_adapters
 from ..runtime.torch_internals.dynamo import not_compiled, on_methods
 from ..runtime.torch_internals.subgroups import split_off
 from .group import ProcessGroup
+from .loopback import Loopback
+from .staging import only
 from .work import Work, as_seconds
 
 
 @on_methods(not_compiled)
 class NcclReplacement(ProcessGroup):
-    """A process group with what scripts expect of NCCL's: a bound device, splits, and a barrier that awaits the GPU."""
+    """A process group with what scripts expect of NCCL's.
+
+    It has a bound device, splits, messages to the own rank, and a barrier that waits for the GPU.
+    """
 
     supports_splitting = True
 
@@ -27,9 +32,20 @@ class NcclReplacement(ProcessGroup):
         super().__init__(store, group.session, group.communicator, group.getGroupName())
         self.replaces = group.replaces
         self.bound_device_id = self.device_id = group.device_id
+        self._loopback = Loopback()
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         """Does nothing, since the ranks are connected already."""
+
+    def send(self, tensors: Any = None, dst: Any = None, tag: int = 0, **named: Any) -> Work:
+        if dst == self._comm.rank:
+            return self._loopback.post(only("send", tensors), is_send=True)
+        return super().send(tensors, dst, tag, **named)
+
+    def recv(self, tensors: Any = None, src: Any = None, tag: int = 0, **named: Any) -> Work:
+        if src == self._comm.rank:
+            return self._loopback.post(only("recv", tensors), is_send=False)
+        return super().recv(tensors, src, tag, **named)
 
     def barrier(self, opts: Any = None, timeout: Any = None) -> Work:
         named = getattr(opts, "device_ids", None)

@@ -164,6 +164,30 @@ def fallbacks():
     assert "torch" not in sys.modules
 
 
+def plaintext():
+    """One process of a job on two hosts, whose backends are mocks with a device in each process."""
+    from jax._src import xla_bridge
+
+    def refusal(platforms, **variables):
+        backend = mock.Mock(devices=lambda: [mock.Mock(process_index=index) for index in (0, 1)])
+        with (
+            mock.patch.dict(os.environ, variables),
+            mock.patch.object(xla_bridge, "backends", lambda: dict.fromkeys(platforms, backend)),
+            mock.patch("jax._src.distributed.global_state.initialize"),
+        ):
+            jax.distributed.initialize("127.0.0.1:5000", 2, 1, cluster_detection_method="deactivate")
+            try:
+                xla_bridge._get_backend_uncached(platforms[-1])
+            except ValueError as error:
+                return str(error)
+        return ""
+
+    assert "Gloo would carry" in (said := refusal(["cpu"])) and "PYCOLL_REPLACE_JAX=0" in said, said
+    assert "NCCL would carry" in (said := refusal(["cpu", "cuda"])) and "--keep-nccl" in said, said
+    for name, value in ("PYCOLL_KEEP_NCCL", "1"), ("PYCOLL_REPLACE_JAX", "0"), ("LOCAL_WORLD_SIZE", "2"):
+        assert not refusal(["cpu", "cuda"], **{name: value})
+
+
 def places():
     from pycoll.jax.places import completed
 

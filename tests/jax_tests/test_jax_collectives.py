@@ -29,12 +29,16 @@ def test_four_ranks_and_mispaired_groups():
 
 def test_two_hosts_and_an_exception():
     hosts = ("--hosts", "127.0.0.1:1,localhost:1", "--transport", "tcp", "--grace", 100)
-    check(run(*hosts, *RANKS, "start", "collectives", "exception", PYCOLL_REPLACE_JAX="1"), 1, code=1)
+    assert ON not in check(run(*hosts, *RANKS, "start", "collectives", "exception"), 1, code=1)  # It needs no option.
 
 
 def test_all_ranks_keep_gloo_if_one_must():
     said = check(run("--replace-jax", "--launcher", "env", "-n", 2, *RANKS, "several_devices"), 2)
     assert said.count("JAX keeps its own collectives: rank 1 has 2 CPU devices, wanted one") == 1 and ON not in said
+
+
+def test_between_hosts_what_cannot_be_replaced_is_refused():
+    check(python(*RANKS, "plaintext", PYCOLL_CODEC="auto", WORLD_SIZE="2", LOCAL_WORLD_SIZE="1"), 1)
 
 
 def test_other_fallbacks_and_explicit_arguments():

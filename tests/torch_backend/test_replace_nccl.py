@@ -169,6 +169,21 @@ def test_what_cannot_be_carried_is_refused_with_the_option(tmp_path):
     said(tmp_path, "ab", body, **TWO_HOSTS)
 
 
+def test_a_batch_may_have_messages_to_the_own_rank(tmp_path):
+    def body(init):
+        rank, out = init("nccl").rank(), torch.zeros(2, 3)
+        messages = [dist.P2POp(dist.irecv, out[peer], peer) for peer in (0, 1)]
+        messages += [dist.P2POp(dist.isend, torch.full((3,), rank + 10.0 * peer), peer) for peer in (0, 1)]
+        assert all(work.wait() for work in dist.batch_isend_irecv(messages))
+        assert out.tolist() == [[10 * rank] * 3, [10 * rank + 1] * 3]
+        with pytest.raises(pycoll.InvalidArgument, match="both a send and a receive"):
+            dist.irecv(out, rank).wait()
+        with pytest.raises(pycoll.InvalidArgument, match="from itself, wanted"):
+            dist.isend(out[0], rank)
+
+    said(tmp_path, "ab", body)
+
+
 def test_a_rank_that_waits_in_vain_names_the_option(tmp_path):
     def body(_):
         with pytest.raises(pycoll.Timeout, match="--keep-nccl"):

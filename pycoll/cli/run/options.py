@@ -37,7 +37,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     add("--transport", type=str.lower, choices=("auto", "shm", "mpi", "tcp"), help="sets PYCOLL_TRANSPORT")
     add("--timeout", type=values.deadline, metavar="S", help="timeout of each operation: sets PYCOLL_TIMEOUT")
     gloo = parser.add_mutually_exclusive_group().add_argument
-    gloo("--keep-gloo", action="store_true", help="leave Gloo's and NCCL's groups to them: sets PYCOLL_REPLACE_GLOO=0")
+    gloo("--keep-gloo", action="store_true", help="keep torch's Gloo, and NCCL too: sets PYCOLL_REPLACE_GLOO=0")
     gloo("--replace-gloo", action="store_true", help="replace Gloo (the default) despite PYCOLL_REPLACE_GLOO=0")
     add("--keep-nccl", action="store_true", help="keep NCCL between hosts, in plaintext: sets PYCOLL_KEEP_NCCL")
     add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
