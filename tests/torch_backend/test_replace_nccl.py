@@ -98,6 +98,8 @@ def test_a_subgroup_within_a_machine_stays_on_nccl_and_on_the_scripts_gpu(tmp_pa
 def test_splits_are_made_as_subgroups_are(tmp_path):
     def body(init):
         world = init("nccl", device_id=GPU)
+        name_of = c10d._hash_ranks_to_str  # In older releases of torch, ranks may name a split differently.
+        c10d._hash_ranks_to_str = lambda ranks: f"{name_of(ranks)}-{world.rank()}"
         near, far = (dist.split_group(split_ranks=parts) for parts in ([[0, 1], [2, 3]], [[0, 2], [1, 3]]))
         assert started == [GPU] and type(near) is dist.ProcessGroup and is_ours(far)
         assert dist.get_process_group_ranks(far) == [world.rank() % 2, world.rank() % 2 + 2]
@@ -165,6 +167,21 @@ def test_what_cannot_be_carried_is_refused_with_the_option(tmp_path):
         assert not started
 
     said(tmp_path, "ab", body, **TWO_HOSTS)
+
+
+def test_a_batch_may_have_messages_to_the_own_rank(tmp_path):
+    def body(init):
+        rank, out = init("nccl").rank(), torch.zeros(2, 3)
+        messages = [dist.P2POp(dist.irecv, out[peer], peer) for peer in (0, 1)]
+        messages += [dist.P2POp(dist.isend, torch.full((3,), rank + 10.0 * peer), peer) for peer in (0, 1)]
+        assert all(work.wait() for work in dist.batch_isend_irecv(messages))
+        assert out.tolist() == [[10 * rank] * 3, [10 * rank + 1] * 3]
+        with pytest.raises(pycoll.InvalidArgument, match="both a send and a receive"):
+            dist.irecv(out, rank).wait()
+        with pytest.raises(pycoll.InvalidArgument, match="from itself, wanted"):
+            dist.isend(out[0], rank)
+
+    said(tmp_path, "ab", body)
 
 
 def test_a_rank_that_waits_in_vain_names_the_option(tmp_path):
