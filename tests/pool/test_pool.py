@@ -169,11 +169,10 @@ def test_between_nodes_heartbeats_show_who_lives(monkeypatch):
     monkeypatch.setattr(requests, "between_nodes", lambda comm: True)
 
     def master(pool):
-        pool.submit(time.sleep, 1.5).result()
-        time.sleep(1.5)  # the worker waits for longer than the timeout, too
+        pool.submit(time.sleep, 5).result()  # Both the master and the idle worker wait for longer than the timeout.
         return pool.submit(power, 4).result()
 
-    assert over(2, master, timeout=1) == 16
+    assert over(3, master, retries=0, timeout=4) == 16  # A machine's stall of two seconds is no silence yet.
 
 
 def test_between_nodes_a_silent_worker_counts_as_dead(monkeypatch):
