@@ -2,6 +2,7 @@
 
 #include <pybind11/stl.h>
 
+#include <array>
 #include <unordered_map>
 
 #include "bind/device_array.h"
@@ -82,8 +83,31 @@ Arrays PyCall::borrow(Object x, Access access) {
 void PyCall::run() {
   call_.site = call_site;
   const auto owner = share_with_mpi(communicator_, call_, borrowed_);
-  const py::gil_scoped_release unlocked;
-  communicator_.run(call_);
+  try {
+    const py::gil_scoped_release unlocked;
+    communicator_.run(call_);
+  } catch (...) {
+    if (call_.ordering && call_.ordering->end) follow_failed_call(owner);
+    throw;
+  }
+}
+
+// A device that is stuck still has work of the call, which the arrays and the caller's later work have to wait for.
+// `owner` has the arrays if MPI shares them.
+void PyCall::follow_failed_call(std::shared_ptr<void> owner) try {
+  Ordering& ordering = *call_.ordering;
+  ordering.kept = std::make_shared<std::array<std::shared_ptr<void>, 2>>(std::array{owner, take_arrays(py::none())});
+  const OnDevice on(call_.device);
+  for (const auto stream : ordering.streams) ordering.end->hold_up(stream);
+} catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
+}
+
+std::shared_ptr<void> PyCall::take_arrays(Object result) {
+  struct Kept {
+    std::vector<Borrowed> arrays;
+    py::object result, feedback;
+  };
+  return held_by_core(Kept{std::move(borrowed_), result, feedback_});
 }
 
 PyWork PyCall::submit(Object result) {
@@ -105,11 +129,7 @@ PyWork PyCall::submit(Object result) {
   // The site of a message from torch's backend is never shown, and finding it would take a tenth of a short call.
   if (!result.is_none() || !point_to_point(call_.kind)) work.site = call_site();
   call_.site = [site = work.site] { return site; };
-  struct Kept {
-    std::vector<Borrowed> arrays;
-    py::object result, feedback;
-  };
-  const std::shared_ptr<void> kept = held_by_core(Kept{std::move(borrowed_), result, feedback_});
+  const std::shared_ptr<void> kept = take_arrays(result);
   if (call_.device.is_host()) work.arrays = kept;
   std::optional<Footprint> memory;
   if (work.unheeded) memory.emplace(call_, communicator_.rank(), InFlight::kWatched);

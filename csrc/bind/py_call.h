@@ -70,6 +70,8 @@ class PyCall {
  private:
   void set(std::string_view option, Object value);
   Arrays borrow(Object x, Access access);
+  std::shared_ptr<void> take_arrays(Object result);
+  void follow_failed_call(std::shared_ptr<void> owner);
 
   Communicator& communicator_;
   const std::string_view name_;

@@ -107,6 +107,12 @@ struct PyWork {
     const auto kept = std::move(ordering->kept);
     streams.keep_only(array);
   }
+  // A device that is stuck still has work of the call, which the caller's later work has to wait for.
+  void follow_failed_call() const try {
+    const OnDevice on(device);
+    streams.hold_up(*work->end(), device);
+  } catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
+  }
   // Waits for the operation. For device arrays, the host waits for the device if `on_host` is set or an array has no
   // stream. Otherwise the current streams wait.
   void wait_for(const py::object& timeout, const char* name, bool on_host) {
@@ -121,7 +127,10 @@ struct PyWork {
     }
     PYCOLL_CHECK_AS(Timeout, done, name, ": the operation was not done within ", seconds, " s; it is still running");
     arrays.reset();
-    if (const auto error = work->exception()) std::rethrow_exception(error);
+    if (const auto error = work->exception()) {
+      if (work->end()) follow_failed_call();
+      std::rethrow_exception(error);
+    }
     if (!work->end()) return;
     const OnDevice on(device);
     using StreamMatch = CurrentStreams::StreamMatch;

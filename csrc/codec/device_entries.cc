@@ -5,6 +5,7 @@
 
 #include "codec/device_codec.h"
 #include "codec/floats.h"
+#include "core/late_release.h"
 
 namespace pycoll::codec {
 namespace {
@@ -36,10 +37,15 @@ void DeviceEntries::reserve(size_t entries, Deadline deadline) {
   pinned_ = memory.release(), capacity_ = bytes;
 }
 
+// A device that is stuck may still use the memory when its communicator is dropped.
 void DeviceEntries::release_pinned() {
-  if (pinned_ && has_device_runtime()) device_runtime().unpin(pinned_);
-  std::free(std::exchange(pinned_, nullptr));
+  if (!pinned_) return;
   capacity_ = 0;
+  const std::shared_ptr<std::byte> memory(std::exchange(pinned_, nullptr), [](std::byte* last) {
+    if (has_device_runtime()) device_runtime().unpin(last);
+    std::free(last);
+  });
+  if (has_device_runtime() && is_pending(*used_)) release_after(*workspace_.stream(), memory);
 }
 
 // A wrong threshold only costs time, so a slot is never cleared when another feedback gets it.

@@ -39,10 +39,10 @@ class Ordering {
   bool captured = false;
   // Events that the operation also waits for, such as the positions of the caller's streams at the call.
   std::vector<std::shared_ptr<DeviceEvent>> begins;
-  // The end event of a call that runs on another thread, and its deadline once it is enqueued.
+  // The end event of a call that runs on another thread or has failed, and its deadline once it is enqueued.
   std::shared_ptr<DeviceEvent> end;
   std::optional<Deadline> due;
-  // Keeps an asynchronous call's arrays alive until the end event is reached, or their streams wait for it.
+  // Keeps an asynchronous or failed call's arrays until the end event is reached, or their streams wait for it.
   std::shared_ptr<void> kept;
   bool asynchronous = false;
 

@@ -73,6 +73,12 @@ void DeviceEvent::wait(Deadline deadline, std::string_view operation) const {
   }
 }
 
+void DeviceStream::join_side_streams() noexcept try {
+  const OnDevice on(device_);
+  for (const auto& side : side_streams_) follow(*side);
+} catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
+}
+
 OnStream::OnStream(DeviceStream* stream) : device_(stream ? stream->device() : Device{}), before_(used_stream) {
   if (stream) used_stream = stream;
 }

@@ -1,8 +1,10 @@
 // Streams and events for operations on device memory. Create and use them while their device is the calling thread's.
 #pragma once
+#include <memory>
 #include <new>
 #include <optional>
 #include <string_view>
+#include <vector>
 
 #include "core/deadline.h"
 #include "core/device_runtime.h"
@@ -87,12 +89,17 @@ class DeviceStream {
     event_.record(stream_);
     event_.wait(deadline, operation);
   }
+  // Returns a new stream that lives as long as this one, for work that runs beside this stream's and on its memory.
+  DeviceStream& add_side_stream() { return *side_streams_.emplace_back(std::make_unique<DeviceStream>(device_)); }
+  // Follows the side streams. An operation that ends early has not done that itself.
+  void join_side_streams() noexcept;
 
  private:
   const Device device_;
   DeviceRuntime::Stream stream_;
   const bool is_own_ = true;
   DeviceEvent event_;
+  std::vector<std::unique_ptr<DeviceStream>> side_streams_;
 };
 
 // Selects a stream and its device for this object's lifetime. The thread's copies and sums of device memory are then

@@ -1,6 +1,7 @@
 // Temporary memory that an operation borrows and the communicator keeps for the next one.
 #pragma once
 #include <algorithm>
+#include <exception>
 #include <memory>
 #include <new>
 
@@ -21,6 +22,7 @@ class Scratch {
 
   // Returns a new, empty Scratch for memory of the same kind.
   Scratch another() const { return Scratch(stream_); }
+  DeviceStream* stream() const { return stream_; }
   Device device() const { return stream_ ? stream_->device() : Device{}; }
   // Returns `bytes` bytes of uninitialized memory, aligned to 64 bytes and valid until the next call.
   Bytes get(size_t bytes) {
@@ -40,6 +42,7 @@ class Scratch {
   // lifetime.
   void trim(size_t keep) {
     if (capacity_ <= keep) return;
+    if (stream_ && std::uncaught_exceptions()) stream_->join_side_streams();
     if (stream_) device_runtime().release(memory_, stream_->handle());
     on_host_.reset();
     memory_ = nullptr;

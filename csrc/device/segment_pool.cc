@@ -8,6 +8,7 @@
 
 #include "core/device_runtime.h"
 #include "core/error.h"
+#include "core/late_release.h"
 #include "core/memory_owner.h"
 #include "transport/transport.h"
 
@@ -48,6 +49,12 @@ void SegmentPool::trim() {
     size.allocated -= size.free.size(), allocated_ -= size.free.size() * bytes;
     size.free.clear();
   }
+}
+
+void SegmentPool::close_after(const DeviceStream& stream) {
+  const auto heir = std::make_shared<SegmentPool>(kind_);
+  heir->all_.swap(all_);
+  release_after(stream, heir);
 }
 
 void SegmentPool::grow(size_t bytes, SizeClass& size) {

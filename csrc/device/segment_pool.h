@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "core/bytes.h"
+#include "core/device_stream.h"
 
 namespace pycoll {
 
@@ -26,6 +27,8 @@ class SegmentPool {
   void top_up();
   // Frees all buffers that are not in use.
   void trim();
+  // Frees all buffers once the stream has done its work. Only the destructor may follow.
+  void close_after(const DeviceStream& stream);
   // Forgets a buffer without freeing it, because somebody else may still access it.
   void leak(std::byte* memory) { all_.erase(memory); }
   // Returns the bytes in use.

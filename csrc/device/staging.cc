@@ -16,7 +16,6 @@ constexpr size_t kLeastPassedBytes = 128 << 10;
 constexpr size_t kDepth = 8;               // segments in flight per message; a thread may stall for milliseconds
 constexpr size_t kStagedBytes = 16 << 20;  // above this a message has one segment under way
 constexpr double kStagingLook = 0.02;      // seconds between two checks for failures
-constexpr double kAbandonWithin = 5;       // seconds that copies under way get to end after a failure
 
 // Whether segments go to the transport in device memory. On a slow network they do not, since its pieces are so short
 // that a copy of each from the device would cost more than it saves.
@@ -30,8 +29,8 @@ Staging::Staging(Transport& inner, DeviceStream& stream, std::unique_ptr<DeviceB
     : Transport(inner.rank(), inner.size()),
       inner_(inner),
       stream_(stream),
-      to_host_(stream.device()),
-      to_device_(stream.device()),
+      to_host_(stream.add_side_stream()),
+      to_device_(stream.add_side_stream()),
       bounce_(std::move(bounce)) {}
 
 // A message is two segments long, so that the copy of one overlaps the transfer of the other.
@@ -202,13 +201,7 @@ void Staging::wait_until(const std::function<bool()>& ready, int peer, Deadline 
 
 void Staging::abandon() {
   inner_.abandon();
-  for (DeviceStream* const stream : {&to_host_, &to_device_}) {
-    try {
-      stream->synchronize(Deadline::after(kAbandonWithin), "abandon");
-    } catch (const std::exception&) {
-      // The device has failed as well: nothing is copied any more.
-    }
-  }
+  stream_.join_side_streams();
   for (const auto& [ticket, transfer] : transfers_)
     for (const Segment& segment : transfer.segments)
       if (segment.pool == &on_device_) on_device_.leak(segment.memory);

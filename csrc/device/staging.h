@@ -52,6 +52,11 @@ class Staging final : public Transport {
     pinned_.trim();
     on_device_.trim();
   }
+  // Frees the segments once the operation's stream is done. Only the destructor may follow.
+  void close_late() {
+    pinned_.close_after(stream_);
+    on_device_.close_after(stream_);
+  }
 
  private:
   struct Segment {
@@ -94,7 +99,7 @@ class Staging final : public Transport {
 
   Transport& inner_;
   DeviceStream& stream_;
-  DeviceStream to_host_, to_device_;
+  DeviceStream &to_host_, &to_device_;
   const std::unique_ptr<DeviceBounce> bounce_;
   SegmentPool pinned_, on_device_{SegmentPool::Memory::device};
   std::map<Ticket, Transfer> transfers_;

@@ -68,7 +68,7 @@ MUTATIONS = [
     # ---- Collectives
     Mutation(COLLECTIVES, "arrays under way are not kept", "under_way_.push_back(call.ordering);", "{\n  }"),
     Mutation(COLLECTIVES, "arrays are released before the end", " && under_way_.front()->end->reached()"),
-    Mutation(COLLECTIVES, "operations work beside the caller's stream", "  call.ordering->begin(stream_);\n"),
+    Mutation(COLLECTIVES, "operations work beside the caller's stream", "  ordering->begin(stream_);\n"),
     Mutation(
         "csrc/comm/cuda/devices.cc",
         "memory that all ranks have dropped goes while it is used",
@@ -76,7 +76,7 @@ MUTATIONS = [
         "      (void)kRegionReleaseTimeout;\n",
     ),
     # ---- Messages
-    Mutation(MESSAGE, "a message does not follow the caller's stream", "  call_.ordering->begin(device_.stream());\n"),
+    Mutation(MESSAGE, "a message does not follow the caller's stream", "  device_.begin(call_.ordering);\n"),
     Mutation(
         MESSAGE,
         "what is sent is not there yet",

@@ -1,7 +1,9 @@
 #include "comm/cuda/device_collectives.h"
 
 #include <optional>
+#include <utility>
 
+#include "core/late_release.h"
 #include "device/cuda_aware.h"
 #include "device/segment_pool.h"
 
@@ -34,7 +36,11 @@ DeviceCollectives::DeviceCollectives(Device device, Routes host, const Planning&
               std::move(node_of), stream_, world_->devices()) {}
 
 DeviceCollectives::~DeviceCollectives() {
-  abandon();
+  if (abandon()) return;
+  pinned_.close_after(stream_);
+  for (const auto& staging : {&world_, &node_})
+    if (*staging) (*staging)->close_late();
+  release_after(stream_, memories_);
 }
 
 void DeviceCollectives::run(Call& call, Deadline deadline) {
@@ -43,7 +49,7 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   if (!call.is_resumed) {
     release_arrays();
     if (!call.ordering->captured) limit_lead(deadline, name_of(call.kind));
-    call.ordering->begin(stream_);
+    begin(call.ordering);
   }
   try {
     runner_.run(call, runner_.repeats(call), deadline);
@@ -62,11 +68,37 @@ void DeviceCollectives::run(Call& call, Deadline deadline) {
   }
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->watch(deadline, call.ordering->captured);
-  call.ordering->finish(stream_, deadline, name_of(call.kind));
+  end(call.ordering, deadline, name_of(call.kind));
   if (call.ordering->asynchronous) under_way_.push_back(call.ordering);
 }
 
+void DeviceCollectives::begin(const std::shared_ptr<Ordering>& ordering) {
+  if (!ordering->captured) begun_.push_back(ordering);
+  ordering->begin(stream_);
+}
+
+void DeviceCollectives::end(const std::shared_ptr<Ordering>& ordering, Deadline deadline, std::string_view operation) {
+  ordering->finish(stream_, deadline, operation);
+  std::erase_if(begun_, [&](const std::weak_ptr<Ordering>& each) { return each.expired() || each.lock() == ordering; });
+}
+
+void DeviceCollectives::end_late(const std::shared_ptr<Ordering>& ordering) try {
+  const OnDevice on(stream_.device());
+  if (!ordering->end) ordering->end = std::make_shared<DeviceEvent>();
+  ordering->end->record(stream_.handle());
+  release_after(stream_, ordering);
+} catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
+}
+
+// Keeps the arrays of all calls that a device which is not done may still use.
+void DeviceCollectives::keep_arrays() {
+  for (const auto& each : std::exchange(begun_, {}))
+    if (const auto ordering = each.lock()) end_late(ordering);
+  for (const auto& ordering : std::exchange(under_way_, {})) release_after(stream_, ordering);
+}
+
 void DeviceCollectives::release_arrays() {
+  release_reached();
   while (!under_way_.empty() && under_way_.front()->end->reached()) under_way_.pop_front();
 }
 
@@ -86,11 +118,15 @@ bool DeviceCollectives::finish(Deadline deadline) {
     return false;
   }
   under_way_.clear();
+  release_reached();
   return true;
 }
 
 bool DeviceCollectives::close(Deadline deadline) {
-  if (!finish(deadline)) return false;
+  if (!finish(deadline)) {
+    keep_arrays();
+    return false;
+  }
   try {
     const OnStream on(&stream_);
     const RelaxedCapture relaxed;
@@ -105,7 +141,7 @@ bool DeviceCollectives::close(Deadline deadline) {
   return true;
 }
 
-void DeviceCollectives::abandon() {
+bool DeviceCollectives::abandon() {
   memories_->abort();  // This comes first, since any CUDA call may block until the kernels have given up.
   std::optional<OnStream> on;
   try {
@@ -116,7 +152,9 @@ void DeviceCollectives::abandon() {
   runner_.abandon();
   for (const auto& staging : {&world_, &node_})
     if (*staging) (*staging)->abandon();
-  finish(Deadline::after(kAbandonTimeout));  // If this fails, so has the device, and nothing runs there any more.
+  const bool is_done = finish(Deadline::after(kAbandonTimeout));
+  if (!is_done) keep_arrays();
+  return is_done;
 }
 
 }  // namespace pycoll

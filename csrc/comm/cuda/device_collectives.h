@@ -25,8 +25,15 @@ class DeviceCollectives {
   bool finish(Deadline deadline);
   // Finishes, and returns scratch and pinned memory to the driver; false if the device is not done.
   bool close(Deadline deadline);
-  // Stops the operations under way after a failure, so that none touches the arrays any more.
-  void abandon();
+  // Stops the operations under way after a failure. Returns whether the device has ended them, and otherwise keeps
+  // their arrays until it has.
+  bool abandon();
+
+  // These enclose the enqueueing of an operation on stream().
+  void begin(const std::shared_ptr<Ordering>& ordering);
+  void end(const std::shared_ptr<Ordering>& ordering, Deadline deadline, std::string_view operation);
+  // Ends an operation that has raised while the device still has work of it, and keeps its arrays until that is done.
+  void end_late(const std::shared_ptr<Ordering>& ordering);
 
   ZeroCopy& zero_copy() { return runner_.zero_copy(); }
   DeviceStream& stream() { return stream_; }
@@ -34,6 +41,7 @@ class DeviceCollectives {
 
  private:
   void release_arrays();
+  void keep_arrays();
   void limit_lead(Deadline deadline, std::string_view operation);
 
   DeviceStream stream_;
@@ -41,6 +49,7 @@ class DeviceCollectives {
   const std::shared_ptr<NodeMemories> memories_;
   const std::unique_ptr<Staging> world_, node_;  // node_ is null if there is none, or if it would equal world_.
   DeviceRunner runner_;
+  std::vector<std::weak_ptr<Ordering>> begun_;       // calls between begin() and end()
   std::deque<std::shared_ptr<Ordering>> under_way_;  // asynchronous calls whose arrays the device still uses
   DeviceEvent mark_;                                 // recorded by limit_lead()
   uint64_t operations_ = 0;

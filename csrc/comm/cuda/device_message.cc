@@ -21,7 +21,7 @@ DeviceMessage::DeviceMessage(const Call& call, Devices& devices, double timeout)
   on_host_.ordering = nullptr;
   on_host_.owner.reset();
   const OnStream on(&device_.stream());
-  call_.ordering->begin(device_.stream());
+  device_.begin(call_.ordering);
   if (!sends_parts()) start_copies();
 }
 
@@ -91,18 +91,21 @@ void DeviceMessage::land(size_t at) {
   segment.copied.record(device_.stream().handle());
 }
 
-void DeviceMessage::finish() {
+void DeviceMessage::finish() try {
   DeviceStream& stream = device_.stream();
   const OnStream on(&stream);
   const Deadline deadline = Deadline::after(timeout_);
   const std::string_view operation = name_of(call_.kind);
   if (pageable_) stream.synchronize(deadline, operation);  // The copy would wait for the stream without a deadline.
   if (!received_.empty()) device_runtime().copy(call_.out.data, received_.data(), received_.size(), stream.handle());
-  call_.ordering->finish(stream, deadline, operation);
+  device_.end(call_.ordering, deadline, operation);
   if (call_.out.count) stream.synchronize(deadline, operation);  // Its staging memory is about to be reused.
   if (!received_.empty() && !pageable_) device_.pinned().give_back(received_.data(), received_.size());
   for (const auto* segments : {&leaving_, &landed_})
     for (const Segment& segment : *segments) device_.pinned().give_back(segment.memory.data(), segment.memory.size());
+} catch (...) {
+  device_.end_late(call_.ordering);
+  throw;
 }
 
 }  // namespace pycoll
