@@ -138,5 +138,5 @@ def main() -> None:
             targets.check(f"{case.model}, {case.front_end}, 2x{case.gpus}, {case.codec}: {name}", row[name], most=most)
     for codec in CODECS:  # "lowrank" looks for masked weights.
         waits = max(row["waits"] for case, row in rows.items() if case.codec == codec)
-        targets.check(f"{codec}: waits of the host in a step", waits, most=int(codec.startswith("lowrank")))
+        targets.check(f"{codec}: waits of the host in a step", waits, most=0)
     targets.exit()

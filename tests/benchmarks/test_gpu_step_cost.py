@@ -13,7 +13,7 @@ from support.launch import run_group
 def test_counts_stay_within_their_limits(case):
     def body(_):  # It makes a process group, which a test's own process is not to have.
         row = count(case)
-        assert row["waits"] == case.codec.startswith("lowrank") and row["core kernels"] > 0
+        assert row["waits"] == 0 and row["core kernels"] > 0
         assert all(row[name] <= most for name, most in TARGETS[case].items()), row
 
     run_group(1, body)

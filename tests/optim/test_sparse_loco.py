@@ -124,6 +124,34 @@ def test_weight_decay_gets_no_gain(idle):
     loopback.run(2, run, timeout=60)
 
 
+@pytest.mark.parametrize("shape", [(40, 140), (140, 40), (40, 4, 3, 3), (50,)], ids=str)
+def test_parameters_of_one_shape_get_the_steps_that_each_gets_alone(shape):
+    """The first has idle rows, the second an idle column and the third a mask."""
+    draw = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+    first, gradients = draw(3, *shape), draw(4, 3, *shape)
+    gradients[:, 0, ::3] = gradients[:, 1, ..., 2] = 0
+    first[2] *= (kept := draw(shape) > 0)
+    gradients[:, 2] *= kept
+
+    def trained(comm, indices):
+        model = [torch.nn.Parameter(first[i].clone()) for i in indices]
+        optimizer = pycoll.SparseLoCo(
+            torch.optim.SGD(model, 0.1, weight_decay=0.1), comm=comm, codec=None, sync_every=2
+        )
+        for step in gradients:
+            for i, parameter in zip(indices, model, strict=True):
+                parameter.grad = step[i].clone()
+            optimizer.step()
+        return model
+
+    def run(comm):
+        torch.testing.assert_close(
+            trained(comm, range(3)), [trained(comm, [i])[0] for i in range(3)], atol=1e-4, rtol=0
+        )
+
+    loopback.run(1, run, timeout=60)
+
+
 @pytest.mark.parametrize("how", [{}, {"fragments": 2, "delay": 2}], ids=str)
 def test_neither_a_checkpoint_nor_a_look_at_the_global_model_changes_training(how):
     def run(comm):

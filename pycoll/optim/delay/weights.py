@@ -4,13 +4,13 @@ The shared weights are the same on all ranks. The trial weights are this rank's 
 the update that is still in flight.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 
 from ...errors import Error
-from ...training.state.checksums import checksums_of
+from ...training.state.checksums import checksums_of, start_checksums
 from ..buckets import Named
 from ..buckets.base import recast_error
 
@@ -29,8 +29,9 @@ class TrialWeights:
         #: These stay as they are while gradients travel, so the buckets use them as their parameters.
         self.shared: Tensors = []
         self._trial_weights: Tensors = []
-        self._shared_sums: list[int] = []
-        self._trial_sums: list[int] = []
+        # These return the checksums, which a GPU computes meanwhile.
+        self._shared_sums: Callable[[], list[int]] = list
+        self._trial_sums: Callable[[], list[int]] = list
         self._is_shared_copy_current = False  # `shared` has the weights of those checksums.
         self.has_trial = False
         self.is_trial = False  # The model has the trial weights.
@@ -45,7 +46,7 @@ class TrialWeights:
 
     def keep_shared(self) -> None:
         """Saves the model's present weights as the shared ones."""
-        self._shared_sums = self._checksums()
+        self._shared_sums = self._start_checksums()
         _copy(self.shared, self._weights())
         self._is_shared_copy_current = True
 
@@ -56,10 +57,10 @@ class TrialWeights:
             return False
         # While a moving average is swapped in, this runs for every layer, so the smallest parameter is checked first.
         self._check_types()
-        pairs = sorted(zip(self._weights(), self._shared_sums, strict=False), key=lambda pair: pair[0].numel())
+        pairs = sorted(zip(self._weights(), self._shared_sums(), strict=False), key=lambda pair: pair[0].numel())
         if any(checksums_of([smallest]) != [wanted] for smallest, wanted in pairs[:1]):
             return True
-        return self._checksums() != self._shared_sums
+        return self._differs_from_shared()
 
     @contextmanager
     def making_trial(self) -> Iterator[None]:
@@ -72,7 +73,7 @@ class TrialWeights:
         self._point_to(self._trial_weights)
         try:
             yield
-            self._trial_weights, self._trial_sums, self.has_trial = self._weights(), self._checksums(), True
+            self._trial_weights, self._trial_sums, self.has_trial = self._weights(), self._start_checksums(), True
         finally:
             self._point_to(weights)
 
@@ -83,7 +84,7 @@ class TrialWeights:
         """
         if self.is_trial or not (self.has_trial or self.refuses_edits):
             return
-        if self.is_edited:
+        if self._differs_from_shared():
             self.has_trial = False
             if self.refuses_edits:
                 raise self.edited()
@@ -97,7 +98,7 @@ class TrialWeights:
         """Gives the model the shared weights. Raises Error if the script has edited the trial weights."""
         if not self.is_trial:
             return
-        name = self._first_changed(self._trial_sums)
+        name = self._first_changed(self._trial_sums())
         _copy(self._weights(), self.shared)
         self.is_trial = False
         if name:
@@ -108,8 +109,9 @@ class TrialWeights:
 
     def edited(self) -> Error:
         """Returns the error for an edit of the shared weights that the delayed update would undo."""
+        name = self._first_changed(self._shared_sums())
         return Error(
-            f"DistributedOptimizer: parameter '{self._first_changed(self._shared_sums)}' was changed after step(), but "
+            f"DistributedOptimizer: parameter '{name}' was changed after step(), but "
             "with delay=1 that step's update is still to come; clamp or mask weights in a hook of "
             "optimizer.register_step_post_hook(), and call optimizer.synchronize() before any other change"
         )
@@ -117,7 +119,7 @@ class TrialWeights:
     def state_dict(self) -> dict[str, object]:
         """Returns the trial weights, and the checksums of the shared weights that they belong to."""
         trial = [each.to("cpu", copy=True) for each in self._trial_weights] if self.has_trial else []
-        return {"weights": trial, "checksums": list(self._shared_sums) if trial else []}
+        return {"weights": trial, "checksums": self._shared_sums() if trial else []}
 
     def load(self, trial: Tensors, sums: list[int]) -> None:
         """Loads trial weights, and the checksums of the shared weights that they belong to.
@@ -128,11 +130,8 @@ class TrialWeights:
         if self.has_trial:
             for own, saved in zip(self._trial_weights, trial, strict=True):
                 own.copy_(saved)
-            self._shared_sums, self._trial_sums, self._is_shared_copy_current = (
-                sums,
-                checksums_of(self._trial_weights),
-                False,
-            )
+            self._shared_sums, self._trial_sums = sums.copy, start_checksums(self._trial_weights)
+            self._is_shared_copy_current = False
 
     def _weights(self) -> Tensors:
         """Returns the parameters' memory. A write to it does not invalidate what autograd has saved."""
@@ -147,12 +146,15 @@ class TrialWeights:
             if (parameter.dtype, parameter.shape, parameter.device) != (copy.dtype, copy.shape, copy.device):
                 raise recast_error(name)
 
-    def _checksums(self) -> list[int]:
+    def _start_checksums(self) -> Callable[[], list[int]]:
         self._check_types()
-        return checksums_of(self._weights())
+        return start_checksums(self._weights())
+
+    def _differs_from_shared(self) -> bool:
+        return self._start_checksums()() != self._shared_sums()
 
     def _first_changed(self, sums: list[int]) -> str:
-        triples = zip(self.named, self._checksums(), sums, strict=False)
+        triples = zip(self.named, self._start_checksums()(), sums, strict=False)
         return next((name for (name, _), actual, expected in triples if actual != expected), "")
 
 

@@ -51,7 +51,8 @@ class ZeroWeights:
             self._recount()
         self._is_stale = False
         if new := [each for each in matrices if each not in self._zeros_by_matrix]:
-            self._zeros_by_matrix.update(zip(new, map(_classify_zeros, new, _Counts(new).zeros()), strict=True))
+            for matrix, number in zip(new, _Counts(new).zeros(), strict=True):
+                self._zeros_by_matrix[matrix] = _classify_zeros(matrix, number)
             self._is_settled = False
         return [self._zeros_by_matrix[matrix] for matrix in matrices]
 

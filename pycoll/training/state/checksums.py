@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from ...base.logger import counted, named_ranks
@@ -36,27 +36,23 @@ class Checksums:
         self._interval = INTERVAL
         self._steps_since_checksums = 1  # The checksums are then ready in the step before a comparison.
         self._names: list[str] = []
-        self._latest_checksums: HostCopy | None = None
+        self._read_checksums: Callable[[], list[int]] = list
 
     def advance(self, steps: int, named: Iterable[tuple[str, torch.Tensor]]) -> None:
         """Counts steps, and takes new checksums of these tensors when they are due. Does not wait for a device."""
         self._steps_since_checksums += steps
         if self.is_on and self._steps_since_checksums >= self._interval:
             self._steps_since_checksums = 0
-            self._names, sums = _checksums(named)
-            self._latest_checksums = None if sums is None else HostCopy(sums)
+            by_name = dict(named)
+            self._names, self._read_checksums = list(by_name), start_checksums(by_name.values())
 
     def latest(self) -> dict[str, int]:
         """Returns the latest checksums, by the tensors' names."""
-        return (
-            {}
-            if self._latest_checksums is None
-            else dict(zip(self._names, self._latest_checksums.get().tolist(), strict=True))
-        )
+        return dict(zip(self._names, self._read_checksums(), strict=True))
 
     def discard(self) -> None:
         """Drops the latest checksums, once they have been compared."""
-        self._latest_checksums, self.may_differ = None, False
+        self._names, self._read_checksums, self.may_differ = [], list, False
 
     def note_repair(self) -> None:
         """Doubles the interval between checks. Call it after equalize() has repaired tensors, which is costly."""
@@ -82,8 +78,18 @@ def equalize(caller: str, comm: Communicator, named: Sequence[tuple[str, torch.T
 
 def checksums_of(tensors: Iterable[torch.Tensor]) -> list[int]:
     """Returns a checksum for each tensor. It waits for their device."""
-    _, sums = _checksums((str(i), tensor) for i, tensor in enumerate(tensors))
-    return [] if sums is None else sums.tolist()
+    return start_checksums(tensors)()
+
+
+def start_checksums(tensors: Iterable[torch.Tensor]) -> Callable[[], list[int]]:
+    """Starts to compute checksums_of() the tensors. Only the function that it returns may wait for their device."""
+    import torch
+
+    sums = [_checksum(tensor.detach()) for tensor in tensors]
+    if not sums:
+        return list
+    on_host = HostCopy(torch.stack([each.to(sums[0].device) for each in sums]))
+    return lambda: on_host.get().tolist()
 
 
 def divergence(
@@ -128,19 +134,10 @@ def _repair(comm: Communicator, tensor: torch.Tensor) -> bool:
     return is_close
 
 
-def _checksums(named: Iterable[tuple[str, torch.Tensor]]) -> tuple[list[str], torch.Tensor | None]:
-    """Returns the tensors' names, and their checksums on the first tensor's device."""
-    import torch
-
-    by_name = {name: _checksum(tensor.detach()) for name, tensor in named}
-    sums = list(by_name.values())
-    return list(by_name), torch.stack([each.to(sums[0].device) for each in sums]) if sums else None
-
-
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the wrapping sum of the elements' bits as integers. It is exact, so its order does not matter."""
     import torch
 
     real = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     word = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[real.element_size()]
-    return real.view(word).sum(dtype=word).long()
+    return real.view(word).sum(dtype=word)
