@@ -51,7 +51,7 @@ class FactoredBucket:
         self._workspace = work = empty(gradients[0], plan.work_count)
         self._products = HostProducts(plan.layouts) if is_on_host(work) else plan.kernels
         new = zeros if is_on_host(work) else empty  # A GPU's products write every element.
-        # make_long() may run on another stream, and torch would reuse that stream's memory without waiting for finish().
+        # make_long() may run on another stream, whose memory torch would reuse without waiting for finish().
         self._short_factors, self._bases = new(work, plan.short_count), empty(work, plan.short_count)
         self._long_factors, self._means = new(work, plan.long_count), new(work, plan.long_count)
         self._errors = zeros(work, plan.long_count)

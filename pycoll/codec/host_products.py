@@ -1,4 +1,4 @@
-"""The four matrix products of PowerSGD(bits=...) in host memory, by NumPy or torch. A GPU has csrc/kernels/product.h."""
+"""The four matrix products of PowerSGD(bits=...) on a CPU, by NumPy or torch. A GPU has csrc/kernels/product.h."""
 
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -59,7 +59,9 @@ class _Plan:
         ranks = [0 if i in unfactored else rank_within(codec.bits, shape) for i, shape in enumerate(shapes)]
         self.factored = [i for i, rank in enumerate(ranks) if rank]
         matrices = [(shapes[i][0], math.prod(shapes[i][1:]), ranks[i], self.offsets[i]) for i in self.factored]
-        self.factors = FactorPlan(matrices, self.offsets[-1], rule, _RESIDUAL_BOUND_FACTOR * bound, codec.seed, encoders)
+        self.factors = FactorPlan(
+            matrices, self.offsets[-1], rule, _RESIDUAL_BOUND_FACTOR * bound, codec.seed, encoders
+        )
         #: Narrow neighbours share a call, since their residual is in one piece.
         self.narrow: list[slice] = []
         for is_factored, group in itertools.groupby(range(len(ranks)), lambda i: bool(ranks[i])):

@@ -52,17 +52,17 @@ struct OneThread {
 
   // Exact sums may take any order. Four rows at a time share what value() loads for all of them.
   void reduce_rows(size_t rows, size_t count, Exact, auto value, auto done) {
-    constexpr size_t together = 4, lanes = width < 16 ? 4 : width / sizeof(float);
+    constexpr size_t batch = 4, lanes = width < 16 ? 4 : width / sizeof(float);
     size_t row = 0;
-    for (; row + together <= rows; row += together) {
-      double totals[together][lanes] = {};
+    for (; row + batch <= rows; row += batch) {
+      double totals[batch][lanes] = {};
       size_t i = 0;
       for (; i + lanes <= count; i += lanes)
 #pragma GCC unroll 1
         for (size_t lane = 0; lane < lanes; ++lane)
 #pragma GCC unroll 4
-          for (size_t r = 0; r < together; ++r) totals[r][lane] += value(row + r, i + lane);
-      for (size_t r = 0; r < together; ++r) {
+          for (size_t r = 0; r < batch; ++r) totals[r][lane] += value(row + r, i + lane);
+      for (size_t r = 0; r < batch; ++r) {
         double total = 0;
         for (size_t lane = 0; lane < lanes; ++lane) total += totals[r][lane];
         for (size_t rest = i; rest < count; ++rest) total += value(row + r, rest);

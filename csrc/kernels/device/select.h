@@ -9,7 +9,7 @@
 namespace pycoll::kernels::device {
 
 struct Collect {
-  static constexpr uint32_t kResidentBlocks = TOPK_RESIDENT;  // On sm_75, ptxas would spill to fit a fourth.
+  static constexpr uint32_t kResidentBlocks = 4;
   TopkJob job;
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {

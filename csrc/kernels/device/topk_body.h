@@ -21,10 +21,6 @@
 #include "kernels/topk.h"
 #include "kernels/topk_sample.h"
 
-#ifndef TOPK_TILES
-#define TOPK_TILES 8
-#define TOPK_RESIDENT 4
-#endif
 namespace pycoll::kernels::device {
 
 // The state kept between exact selections of one array; zero before the first.
@@ -256,7 +252,7 @@ PYCOLL_DEVICE void put_in_order(C& on, const TopkJob& job) {
 template <class C>
 PYCOLL_DEVICE PYCOLL_IN_PLACE void find_candidates(C& on, const TopkJob& job) {
   // A part costs two atomic operations, but long parts leave blocks idle at the end.
-  constexpr uint32_t kMostTiles = TOPK_TILES, kPartsOfBlock = 4;
+  constexpr uint32_t kMostTiles = 8, kPartsOfBlock = 4;
   Phases<C> phases(on, &job.work->phases[0]);
   const uint32_t floor = find_floor(phases, job), wanted = job.tiles() / (kPartsOfBlock * on.blocks()) + 1;
   const uint32_t length = wanted < kMostTiles ? wanted : kMostTiles;

@@ -23,7 +23,7 @@ from .bucket import Bucket
 from .compression import Compression
 from .layout import Layout, stored_shape
 from .overlap import BucketOverlap
-from .streams import beside_current, on_stream, stream_of
+from .streams import on_side_stream, on_stream, stream_of
 from .zero_weights import Zeros, ZeroWeights, as_stored
 
 
@@ -99,7 +99,7 @@ class LowRankWork:
         """Computes and sends the long factors. `stream` need wait for nothing but the short factors' all-reduce."""
 
         def send() -> None:
-            with beside_current(stream):
+            with on_side_stream(stream):
                 self._run.send_long(duplicate or self._channel)
 
         if not self.is_sent:

@@ -18,7 +18,7 @@ def new_stream_for(like: torch.Tensor) -> Any:
 
 
 @contextmanager
-def beside_current(stream: Any) -> Iterator[None]:
+def on_side_stream(stream: Any) -> Iterator[None]:
     """Runs the block on `stream`, which does not wait for the current stream. That stream's later work follows it."""
     if stream is None:
         yield
