@@ -29,7 +29,8 @@ def test_four_ranks_and_mispaired_groups():
 
 def test_two_hosts_and_an_exception():
     hosts = ("--hosts", "127.0.0.1:1,localhost:1", "--transport", "tcp", "--grace", 100)
-    assert ON not in check(run(*hosts, *RANKS, "start", "collectives", "exception"), 1, code=1)  # It needs no option.
+    apart = ("env", "LOCAL_WORLD_SIZE=1", sys.executable)  # Between hosts, the replacement needs no option.
+    assert ON not in check(run(*hosts, *apart, *RANKS, "start", "collectives", "exception"), 1, code=1)
 
 
 def test_all_ranks_keep_gloo_if_one_must():

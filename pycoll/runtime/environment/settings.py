@@ -218,8 +218,8 @@ class Settings:
         join = variables.items("PYCOLL_JOIN")
         for name in ("PYCOLL_CUDA_DIRECT", "PYCOLL_MIGRATE"):
             variables.flag(name)  # The core reads it later, when it can no longer reject an invalid value.
-        for name in ("PYCOLL_REPLACE_GLOO", "PYCOLL_KEEP_NCCL"):
-            variables.flag(name)  # `import torch` reads these, and cannot reject one either.
+        variables.flag("PYCOLL_REPLACE_GLOO")  # `import torch` reads these two, and cannot reject them either.
+        variables.flag("PYCOLL_KEEP_NCCL")
         rules, warning = _read_tuning_table()
         transport = transport_named(transport) if transport else _read_transport()
         if key.guard and transport == "mpi":
