@@ -26,6 +26,7 @@ from pycoll.runtime.torch_internals.subgroups import subgroup
 from pycoll.torch import nccl_replacement
 from pycoll.torch.nccl_replacement import NcclReplacement
 
+pytestmark = pytest.mark.skipif(not hasattr(c10d, "ProcessGroupNCCL2"), reason="wants torch 2.15 or newer, with CUDA")
 GPU = torch.device("cuda", 3)  # torch would guess another.
 SECURE = {"PYCOLL_SECURE": "1", "PYCOLL_SECRET": "of-the-tests-alone"}
 TWO_HOSTS = {"WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "1"}
@@ -226,5 +227,6 @@ def test_pycolls_own_nccl_groups_start_once_and_on_the_scripts_gpu(tmp_path, bac
         assert started == [GPU] * 2
         dist.new_group()
         assert started == [GPU] * 3
+        dist.destroy_process_group()
 
     said(tmp_path, "aa", body)
