@@ -123,6 +123,10 @@ constexpr bool point_to_point(Kind kind) {
   return kind == Kind::send || kind == Kind::recv || kind == Kind::sendrecv;
 }
 
+constexpr bool all_contribute_and_receive(Kind kind) {
+  return kind == Kind::allreduce || kind == Kind::reduce_scatter || kind == Kind::allgather;
+}
+
 // Whether other ranks read this rank's `in`.
 inline bool gives(const Call& call, int rank) {
   if (call.device.is_host() && (call.kind == Kind::reduce || call.kind == Kind::gather)) return rank != call.root;

@@ -215,7 +215,8 @@ void Communicator::begin_overlapping(Call& call, const std::shared_ptr<Work>& wo
   if (call.compression.codec) call.compression.number = encoded_++;
   call.trace = trace_->paused ? nullptr : trace_.get();
   if (overlap_->is_empty()) trace_->asynchronous = trace_->begun() + 1;
-  overlap_->begin(call, work, next_tag());
+  if (call.ordering) devices_.order_before(call);
+  overlap_->begin(call, work, next_tag(), deadline_of(call));
 }
 
 void Communicator::end_overlapping(FiberCall& fiber) {

@@ -1,4 +1,4 @@
-// The host memory that a call reads and writes. On a device, streams put calls in order.
+// The memory that a call reads and writes. The host and its devices have one address space.
 #pragma once
 #include <algorithm>
 #include <cstdint>
@@ -13,7 +13,6 @@ class Footprint {
  public:
   // Records the call's arrays, or the first `most` of a list.
   Footprint(const Call& call, int rank, size_t most = SIZE_MAX) {
-    if (!call.device.is_host()) return;
     auto& out = call.kind == Kind::broadcast && rank == call.root ? read_ : written_;
     read_.push_back(call.in);
     out.push_back(call.out);

@@ -142,6 +142,7 @@ bool Communicator::release_buffers() {
 void Communicator::finish() {
   p2p_.begin_closing();
   if (!engine_->stop(timeout_)) return;
+  if (overlap_ && !failed_) overlap_->release_buffers();
   devices_.close(Deadline::after(timeout_));
   messages().abandon();  // This comes first, since a caller that sees its send end may change the array.
   p2p_.fail(std::make_exception_ptr(Error("the communicator was closed before this operation was done")));

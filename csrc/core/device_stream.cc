@@ -5,6 +5,7 @@
 #include <cassert>
 #include <cstdlib>
 #include <thread>
+#include <utility>
 
 #include "core/error.h"
 #include "core/interrupt.h"
@@ -99,6 +100,10 @@ void await_stream(DeviceRuntime::Stream stream) {
   DeviceEvent end;
   end.record(stream);
   end.wait(on ? *on->deadline_ : Deadline::after(default_timeout()), on ? on->operation_ : "codec");
+}
+
+OnStream::Selection OnStream::switch_to(Selection selection) {
+  return {std::exchange(used_stream, selection.stream), std::exchange(running_operation, selection.operation)};
 }
 
 DeviceStream& OnStream::current() {

@@ -115,6 +115,14 @@ class OnStream {
 
   static DeviceStream& current();
 
+  // What the thread's innermost objects have selected. Each fiber has its own.
+  struct Selection {
+    DeviceStream* stream = nullptr;
+    const OnStream* operation = nullptr;
+  };
+  // Replaces the thread's selection, and returns the former one.
+  static Selection switch_to(Selection selection);
+
  private:
   const OnDevice device_;
   DeviceStream* const before_;

@@ -19,7 +19,7 @@ class Wakeup {
   // Wakes the thread for work that was published under a lock which it takes between prepare() and wait(). It also
   // wakes a thread that sleeps in a wait of the transport, which then runs the progress hook.
   virtual void notify() = 0;
-  // Shortens the transport's next sleep. The progress hook calls it while another transport has work in flight.
+  // Shortens the transport's next sleep. A wait calls it while a device or another transport has work in flight.
   virtual void shorten_sleep() {}
 
   // Opens a pipe for a thread that sleeps in another transport. While a PipeSleep is on, notifications write to it.

@@ -32,7 +32,7 @@ DEVICES = 8
 # Each rank's machine, in some variants.
 LAYOUTS = {
     "one machine": [[0, 0], [0, 0, 0], [0, 0, 0, 0]],
-    "two machines": [[0, 1]],
+    "a machine for each rank": [[0, 1], [0, 1, 2]],
     "no peer access": [[0, 0], [0, 0, 0], [0, 0, 0, 0]],
     "two machines with two ranks each": [[0, 0, 1, 1], [0, 1, 0, 1]],
     "two machines with four ranks each": [[0, 0, 0, 0, 1, 1, 1, 1], [0, 1] * 4],

@@ -117,13 +117,15 @@ class OneShot {
   explicit OneShot(Scratch& memory) : memory_(memory) {}
 
   // Returns the payload of `rank`, which has the same length on all ranks. The residual is unchanged until decode().
+  // Payloads are in host memory, even those of a device's arrays.
   ConstBytes encode(ConstBuffer in, int rank, const Compression& compression);
   void decode(const Inputs& payloads, Buffer out, const Compression& compression);
 
  private:
   Scratch& memory_;
   Bytes payload_;
-  Buffer lost_;  // the next residual
+  std::vector<std::byte> on_host_;  // the copy of a device's payload
+  Buffer lost_;                     // the next residual
   Stopwatch clock_;
 };
 

@@ -64,6 +64,19 @@ void add_payloads(const Inputs& payloads, ConstBytes own, Buffer out, const Comp
                                      : std::min(out.count, report.sent * payloads.size());
 }
 
+// Copies payloads of `bytes` bytes each to the device of `scratch`.
+Inputs uploaded(const Inputs& payloads, size_t bytes, Scratch& scratch) {
+  const Buffer all = borrow(scratch, payloads.size() * bytes, DType::u8);
+  Inputs copies;
+  for (const std::byte* const payload : payloads) {
+    const Buffer copy = all[{copies.size() * bytes, bytes}];
+    await_stream(current_stream());
+    copy_into(copy, ConstBuffer{payload, bytes});
+    copies.push_back(copy.data);
+  }
+  return copies;
+}
+
 // Runs a one-shot allreduce between two ranks, in segments. They consist of whole blocks, so the result is that of one
 // payload.
 void pair_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& compression, Scratch& scratch) {
@@ -145,21 +158,28 @@ void coarse_allreduce(Net& net, ConstBuffer in, Buffer out, const Compression& c
 ConstBytes OneShot::encode(ConstBuffer in, int rank, const Compression& compression) {
   compression.feedback.report = {};
   clock_.lap();
-  const size_t bytes = compression.codec.most_bytes(in.count), aligned = (bytes + 63) / 64 * 64;
+  const size_t bytes = compression.payloads.bytes(compression.codec, in.count), aligned = (bytes + 63) / 64 * 64;
   const bool feedback = compression.residual.data;
   const Bytes memory = memory_.get(aligned + (feedback ? in.bytes() : 0));
   payload_ = memory.first(bytes);
-  lost_ = feedback ? Buffer{memory.data() + aligned, in.count, DType::f32} : Buffer{};
+  lost_ = feedback ? Buffer{memory.data() + aligned, in.count, DType::f32, in.device} : Buffer{};
   if (feedback) copy_into(lost_, compression.residual);
   write_payload(in, lost_, rank, compression, payload_);
+  if (!in.device.is_host()) {
+    on_host_.resize(bytes);
+    await_stream(current_stream());  // A copy to pageable memory would wait for the stream without a deadline.
+    copy_into(Buffer{on_host_.data(), bytes}, ConstBuffer{payload_.data(), bytes, DType::u8, in.device});
+    await_stream(current_stream());
+  }
   compression.feedback.report.encode = clock_.lap(trace::Phase::encode);
-  return payload_;
+  return in.device.is_host() ? payload_ : Bytes(on_host_);
 }
 
 void OneShot::decode(const Inputs& payloads, Buffer out, const Compression& compression) {
   compression.feedback.report.wire = clock_.lap();
   if (compression.residual.data) kernels::convert_sparing_zeros(compression.residual, lost_);
-  add_payloads(payloads, payload_, out, compression);
+  add_payloads(out.device.is_host() ? payloads : uploaded(payloads, payload_.size(), compression.sums), payload_, out,
+               compression);
   compression.feedback.report.decode = clock_.lap(trace::Phase::decode);
 }
 

@@ -37,8 +37,10 @@ Plan DeviceRunner::make_plan(const Call& call) const {
 void DeviceRunner::execute(const Call& call, const Plan& plan, Deadline deadline) {
   if (node_) {
     run_on_node(call, plan, deadline);
-  } else if (plan.path == Path::leaders) {
-    run_through_leaders(call, plan, deadline);
+  } else if (plan.path == Path::leaders || (travels_with_handshake(plan) && !plan.encoded)) {
+    run_on_host(call, plan, deadline);
+  } else if (travels_with_handshake(plan)) {
+    network_.run(call, plan, deadline);
   } else {
     if (shared_memory_)  // More ranks share a node than kernels can serve.
       shared_memory_->exchange_locations(call, plan, {.device = call.device}, deadline);
@@ -73,8 +75,14 @@ void DeviceRunner::run_on_node(const Call& call, const Plan& plan, Deadline dead
   world_.of_host().account(direct_bytes(call, world_.rank(), world_.size()));
 }
 
-// A short array has to pass through the host anyway, so the host sums it.
-void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadline deadline) {
+// The handshake then has to wait for the device, which pays only if it saves half of a long round trip.
+bool DeviceRunner::travels_with_handshake(const Plan& plan) const {
+  return plan.is_eager() && planning().round_trip >= kHighRoundTrip &&
+         (all_contribute_and_receive(plan.kind) || plan.kind == Kind::broadcast);
+}
+
+// A short array has to pass through the host anyway, so the host runs the call.
+void DeviceRunner::run_on_host(const Call& call, const Plan& plan, Deadline deadline) {
   const auto on_host = [](ConstBuffer x, std::vector<std::byte>& memory) {
     memory.resize(x.bytes());
     return Buffer{x.count ? memory.data() : nullptr, x.count, x.dtype};
@@ -88,7 +96,7 @@ void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadl
   };
   codec::Feedback* const kept = call.compression.feedback;
   const Buffer in = on_host(call.in, short_in_);
-  if (!call.is_resumed) copy(in, call.in);
+  if (!call.is_resumed && gives(call, world_.rank())) copy(in, call.in);
   if (!call.is_resumed && kept) {
     short_feedback_ = {on_host(kept->residual, short_residual_), kept->topk, {}, kept->rule};
     copy(short_feedback_.residual, kept->residual);
@@ -97,13 +105,14 @@ void DeviceRunner::run_through_leaders(const Call& call, const Plan& plan, Deadl
   staged.device = {}, staged.in = in, staged.out = on_host(call.out, short_out_);
   if (kept) staged.compression.feedback = &short_feedback_;
   network_.run(staged, plan, deadline);
-  if (call.kind != Kind::reduce || world_.rank() == call.root) copy(call.out, staged.out);
+  const bool is_root = world_.rank() == call.root;
+  if (call.kind == Kind::reduce ? is_root : call.kind != Kind::broadcast || !is_root) copy(call.out, staged.out);
   if (!kept) return;
   copy(kept->residual, short_feedback_.residual);
   kept->topk = short_feedback_.topk, kept->report = short_feedback_.report;
 }
 
-// A device's input cannot travel with the handshake, so it follows. The sum has the host's order.
+// The input follows the handshake. The sum has the host's order.
 void DeviceRunner::run_one_shot(const Call& call, Deadline deadline) {
   if (call.kind == Kind::barrier) return;
   if (!reduces(call.kind)) {

@@ -18,7 +18,8 @@ class DeviceRunner final : public CollectiveRunner {
   Plan make_plan(const Call& call) const override;
   void execute(const Call& call, const Plan& plan, Deadline deadline) override;
   void run_on_node(const Call& call, const Plan& plan, Deadline deadline);
-  void run_through_leaders(const Call& call, const Plan& plan, Deadline deadline);
+  bool travels_with_handshake(const Plan& plan) const;
+  void run_on_host(const Call& call, const Plan& plan, Deadline deadline);
   void run_one_shot(const Call& call, Deadline deadline);
   void dispatch(const Call& call, const Plan& plan, Deadline deadline);
   void run_codec_kernels(const Call& call, Deadline deadline);
@@ -27,7 +28,7 @@ class DeviceRunner final : public CollectiveRunner {
   Transport& world_;
   DeviceBounce* const node_;
   Scratch workspace_;  // for a codec's kernels
-  // Host copies of a short sum's arrays, which outlast a Suspension.
+  // Host copies of a short call's arrays, which outlast a Suspension.
   std::vector<std::byte> short_in_, short_out_, short_residual_;
   codec::Feedback short_feedback_;
   NcclCollectives nccl_;

@@ -62,6 +62,14 @@ void Devices::run(Call& call, Deadline deadline) {
   used_ = true;
 }
 
+void Devices::order_before(Call& call) try {
+  if (last_.is_host()) return;
+  const OnDevice on(last_);
+  const RelaxedCapture relaxed;
+  call.ordering->begins.emplace_back(std::make_shared<DeviceEvent>())->record(at(last_).stream().handle());
+} catch (const DeviceError&) {  // The device has failed, so nothing runs there any more.
+}
+
 void Devices::attach(const Call& call, Work& work, std::shared_ptr<void> kept) {
   call.ordering->detach(call.device);
   call.ordering->asynchronous = true;

@@ -23,6 +23,8 @@ class Devices final : public Outboxes {
   // Returns the collectives of a device, and creates them on first use.
   DeviceCollectives& at(Device device);
   void run(Call& call, Deadline deadline);
+  // Adds the collectives that run() has enqueued to what precedes a call on another stream.
+  void order_before(Call& call);
   // Makes the Work of an asynchronous call end when its kernels have. `kept` is released by then at the latest.
   void attach(const Call& call, Work& work, std::shared_ptr<void> kept);
   // Waits until the devices have finished every collective that has returned, and raises if one has failed.

@@ -63,31 +63,41 @@ void FiberCall::Proxy::wait(Ticket ticket, Deadline) {
   owner_.await({&target_, ticket, peer_of_.extract(ticket).mapped(), peers_.awaited()});
 }
 
-void FiberCall::Proxy::abandon() {
-  owner_.abandon();
+bool FiberCall::Proxy::test(Ticket ticket) {
+  if (owner_.failure_) std::rethrow_exception(owner_.failure_);
+  return target_.test(ticket) && peer_of_.erase(ticket);
 }
 
-void FiberCall::Proxy::unsupported() {
-  throw Error("a collective that overlaps others can only wait for its messages");
+void FiberCall::Proxy::wait_until(const std::function<bool()>& ready, int peer, Deadline) {
+  owner_.await({.peer = ranks_[size_t(peer)], .what = peers_.awaited(), .ready = &ready});
+}
+
+void FiberCall::Proxy::abandon() {
+  owner_.abandon();
 }
 
 FiberCall::FiberCall(Routes routes, const Planning& planning, const std::vector<int>& node_of,
                      std::exception_ptr& failure)
     : transport_(routes.world),
       failure_(failure),
+      node_of_(node_of),
       world_(*this, routes.world, ranks_on(node_of, {})),
       node_(routes.node
                 ? std::make_unique<Proxy>(*this, *routes.node, ranks_on(node_of, node_of[size_t(world_.rank())]))
                 : nullptr),
       runner_({world_, node_.get()}, planning, node_of) {}
 
-void FiberCall::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag) {
+void FiberCall::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag, Deadline deadline) {
   call_ = &call, work_ = std::move(work), error_ = nullptr;
   bytes_before_ = total_bytes();
+  awaits_device_ = false;
   world_.begin(tag);
   if (node_) node_->begin(tag);
-  fiber_.assign([this] {
+  if (!call.device.is_host() && !(device_ && device_->device() == call.device))
+    device_.emplace(call.device, world_, runner_.planning(), node_of_);
+  fiber_.assign([this, deadline] {
     try {
+      if (!call_->device.is_host()) return run_on_device(deadline);
       runner_.run(*call_, runner_.repeats(*call_), Deadline::after(Work::kForever));
     } catch (...) {
       error_ = std::current_exception();
@@ -96,8 +106,27 @@ void FiberCall::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag) {
   resume();
 }
 
+// Any peer serves as the awaited one, since none can have finished the call without this rank's input.
+void FiberCall::run_on_device(Deadline deadline) {
+  const std::function<bool()> ready = [&] { return FiberDevice::has_inputs(*call_) || deadline.passed(); };
+  awaits_device_ = true;
+  await({.peer = (world_.rank() + 1) % world_.size(), .ready = &ready});
+  awaits_device_ = false;
+  device_->run(*call_, deadline);
+}
+
+std::optional<FiberDevice::Scope> FiberCall::device_scope() {
+  if (call_->device.is_host()) return {};
+  return std::optional<FiberDevice::Scope>(std::in_place, *device_);
+}
+
 bool FiberCall::test() {
-  if (!has_ended() && !is_ready() && awaited_.transport->test(awaited_.ticket)) awaited_.transport = nullptr;
+  if (has_ended() || is_ready()) return is_ready();
+  if (awaited_.transport) {
+    if (awaited_.transport->test(awaited_.ticket)) awaited_.transport = nullptr;
+  } else if (const auto scope = device_scope(); (*awaited_.ready)()) {
+    awaited_.ready = nullptr;
+  }
   return is_ready();
 }
 
@@ -105,7 +134,10 @@ void FiberCall::resume() {
   if (phases_) phases_->exclude(ticks() - suspended_);
   if (call_->trace) call_->trace->switch_to(phases_);
   const CallerArrays* const outer = CallerArrays::switch_to(arrays_);
-  fiber_.resume();
+  {
+    const auto scope = device_scope();
+    fiber_.resume();
+  }
   arrays_ = CallerArrays::switch_to(outer);
   if (call_->trace) phases_ = call_->trace->switch_to(nullptr);
   suspended_ = ticks();
@@ -115,14 +147,22 @@ void FiberCall::resume() {
 
 void FiberCall::await(const Awaited& awaited) {
   awaited_ = awaited;
-  if (!test()) fiber_.yield();
+  if (!(awaited.ready ? failure_ || (*awaited.ready)() : test())) fiber_.yield();
+  awaited_.ready = nullptr;
   if (failure_) std::rethrow_exception(failure_);
 }
 
-// If `failure_` is set, the transport has already been abandoned.
+// If `failure_` is set, the transport has already been abandoned. An idle fiber has no messages.
 void FiberCall::abandon() {
+  if (has_ended()) return;
   has_abandoned_ = true;
   if (!failure_) transport_.abandon();
+}
+
+// As for a call that has run in turn, the caller's thread is to free a device's arrays.
+std::shared_ptr<Work> FiberCall::take_work() {
+  call_->ordering.reset();
+  return std::move(work_);
 }
 
 void FiberCall::end_event(trace::Outcome outcome, Ticks blocked) {

@@ -4,6 +4,8 @@
 #include <new>
 #include <utility>
 
+#include "transport/wakeup.h"
+
 namespace pycoll {
 namespace {
 
@@ -35,14 +37,22 @@ size_t wire_bytes_of(const Call& call, size_t array_bytes) {
 
 }  // namespace
 
-// Whether the call must run alone. A barrier promises that all ranks have ended their earlier calls. A device's stream
-// serves one call at a time. An uneven alltoall chooses its algorithm only while it runs.
+// On a near link, a device's call hides its handshake behind the work before it instead. The kernels between the GPUs
+// of a node need one order. A rank that only receives must not wait for its device.
+bool Overlap::suits_fiber_device(const Call& call) const {
+  return planning_.round_trip >= kHighRoundTrip && planning_.nodes == planning_.size && call.ordering->asynchronous &&
+         all_contribute_and_receive(call.kind);
+}
+
+// Whether the call must run alone. A barrier promises that all ranks have ended their earlier calls. An uneven alltoall
+// chooses its algorithm only while it runs.
 bool Overlap::needs_turn(const Call& call) const {
   if (call.kind == Kind::none || call.kind == Kind::barrier || point_to_point(call.kind) || call.runs_alone)
     return true;
-  if (!call.device.is_host() || (call.kind == Kind::alltoall && call.uneven)) return true;
-  if (const codec::Feedback* feedback = call.compression.feedback; feedback && !feedback->residual.device.is_host())
+  if ((!call.device.is_host() && !suits_fiber_device(call)) || (call.kind == Kind::alltoall && call.uneven))
     return true;
+  const codec::Feedback* const feedback = call.compression.feedback;
+  if (feedback && feedback->residual.data && feedback->residual.device != call.device) return true;
   const algo::SelectionInput input = selection_input_of(call, planning_);
   const algo::Algorithm& row = algo::choose(input, planning_.table);
   return !row.can_overlap(input) || (routes_.node && row.uses_host_buffer(input));
@@ -50,7 +60,7 @@ bool Overlap::needs_turn(const Call& call) const {
 
 // A refusal is cached, because only the end of a call can lift it, and a long list of arrays takes time to compare.
 bool Overlap::admit(const Call& call) {
-  if (&call == refused_) return false;
+  if (&call == refused_ || awaits_device()) return false;
   const bool is_admitted = reserve_for(call);
   if (!is_admitted && !is_empty()) refused_ = &call;
   return is_admitted;
@@ -99,10 +109,10 @@ Overlap::Slot& Overlap::slot_for(size_t array_bytes) {
   return slot;
 }
 
-void Overlap::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag) {
+void Overlap::begin(Call& call, std::shared_ptr<Work> work, uint32_t tag, Deadline deadline) {
   Slot& slot = *running_.emplace_back(*std::exchange(admitted_, {})).slot;
   slot.is_free = false;
-  slot.fiber->begin(call, std::move(work), tag);
+  slot.fiber->begin(call, std::move(work), tag, deadline);
 }
 
 void Overlap::show_agreement() {
@@ -116,6 +126,7 @@ void Overlap::advance(const std::function<bool()>& is_interrupted, Deadline dead
   const auto ready = [&] {
     if (routes_.node && !can_go_on) routes_.world.progress();
     for (const Running& each : running_) can_go_on |= each.slot->fiber->test();
+    if (awaits_device()) routes_.world.wakeup()->shorten_sleep();
     return can_go_on || is_interrupted();
   };
   show_agreement();

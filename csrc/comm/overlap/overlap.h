@@ -27,7 +27,7 @@ class Overlap {
 
   // Whether the call may begin now. If so, begin() has to follow.
   bool admit(const Call& call);
-  void begin(Call& call, std::shared_ptr<Work> work, uint32_t tag);
+  void begin(Call& call, std::shared_ptr<Work> work, uint32_t tag, Deadline deadline);
 
   bool is_empty() const { return running_.empty(); }
   const FiberCall& oldest() const { return *running_.front().slot->fiber; }
@@ -54,7 +54,11 @@ class Overlap {
     size_t array_bytes, wire_bytes;
   };
 
+  // Whether the newest call still waits for its input. No other may pass it, since the trace numbers calls as they
+  // start.
+  bool awaits_device() const { return !is_empty() && running_.back().slot->fiber->awaits_device(); }
   bool needs_turn(const Call& call) const;
+  bool suits_fiber_device(const Call& call) const;
   bool reserve_for(const Call& call);
   Slot& slot_for(size_t array_bytes);
   void show_agreement();

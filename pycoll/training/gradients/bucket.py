@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from ...comm import Communicator
 from ...comm.channel import Channel
 from ...comm.encoding import chunk_encoding
-from ...comm.internal import call, link_speed
+from ...comm.internal import call, link_speed, node_of
 
 if TYPE_CHECKING:
     from .store import View
@@ -33,7 +33,7 @@ class Bucket:
     operator: the collective's arguments `op` and, if it has one, `factor`.
     step: the step number for schedules and random numbers, if it differs from the reducer's count.
     number: its index among the compressed buckets, which selects the communicator if buckets alternate between two.
-    is_hidden: later buckets hide its latency, so a CPU all-reduce should minimize bytes rather than rounds.
+    is_hidden: later buckets hide its latency, so its all-reduce should minimize bytes rather than rounds.
     """
 
     gradients: Any
@@ -55,7 +55,7 @@ class Bucket:
             return comm.reduce_scatter(x, self.out, **self.operator, counts=self.counts, wait=wait, **encoding)
         if self.is_hidden and isinstance(channel, Communicator) and _may_trade_bytes_for_latency(channel, encoding):
             arrays = x if isinstance(x, list) else [x]
-            if arrays[0].is_cpu:
+            if arrays[0].is_cpu or len(set(node_of(channel))) == channel.size:  # Only such GPUs overlap their calls.
                 options = {**self.operator, **(encoding and chunk_encoding("allreduce", **encoding))}
                 return call(channel, "allreduce", arrays, arrays, arrays, wait, **options, is_hidden=True)
         return channel.allreduce(x, **self.operator, out=self.out, wait=wait, **encoding)

@@ -20,7 +20,8 @@ constexpr int kAsks = 3;  // Among many ranks on few cores it is one, since the 
 constexpr double kShortWay = 300e-6;  // a round trip in seconds below which little data is in flight
 // The seconds between two checks for failures. Many ranks on few cores check less often, or would do little else.
 constexpr double kLookAtPeers = 0.02, kLookPerRank = 0.0005, kRarestLook = 0.5;
-constexpr double kLastNews = 0.005;  // seconds to learn that a disconnected peer has died or moved on
+constexpr double kBriefSleep = 0.001;  // epoll counts milliseconds.
+constexpr double kLastNews = 0.005;    // seconds to learn that a disconnected peer has died or moved on
 
 // Returns the number of the node's ranks if they are many and share cores, otherwise 0.
 int sharers(bool crowded, const Peers* node) {
@@ -238,7 +239,8 @@ void TcpTransport::wait_until(const std::function<bool()>& ready, int peer, Dead
     run_progress_hook();
     release_headers();
     const bool is_ready = sleeps && ready();  // The hook may have made it ready.
-    const bool moved = !is_ready && poll(!sleeps ? 0 : shares_ ? kAgain : look_);
+    const double sleep = std::exchange(sleeps_briefly_, false) ? kBriefSleep : shares_ ? kAgain : look_;
+    const bool moved = !is_ready && poll(sleeps ? sleep : 0);
     if (sleeps && node_) node_->set_sleep(PipeSleep::operation, false);
     if (is_ready) return;
     if (sleeps) spin_.woke();

@@ -82,6 +82,7 @@ class TcpTransport final : public Transport, private Wakeup {
   void move() override { poll(0); }
   bool may_be_done(Ticket ticket) const override { return transfers_[ticket].done; }
   void notify() override { visits_->notify(); }
+  void shorten_sleep() override { sleeps_briefly_ = true; }
 
   static size_t index_of(int peer, Traffic traffic) { return size_t(kTraffics) * size_t(peer) + size_t(traffic); }
   Channel& channel(int peer, Traffic traffic) {
@@ -129,8 +130,9 @@ class TcpTransport final : public Transport, private Wakeup {
   std::deque<Transfer> transfers_;
   std::vector<Ticket> free_;
   std::vector<tcp::Outgoing*> held_;  // those with a header that waits for its payload
-  bool waiting_ = false;              // inside wait_until(), which polls for all callers of test()
-  bool news_ = false;                 // The link has a notification that has not been checked.
+  bool sleeps_briefly_ = false;
+  bool waiting_ = false;  // inside wait_until(), which polls for all callers of test()
+  bool news_ = false;     // The link has a notification that has not been checked.
 };
 
 }  // namespace pycoll
