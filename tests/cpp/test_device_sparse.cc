@@ -123,7 +123,7 @@ TEST("device: top-k goes every way that it has, and the result is the same") {
   }
 }
 
-TEST("device: top-k orders the candidates of several groups of tiles, some of them empty and some full") {
+TEST("device: top-k orders the candidates of more tiles than a block has threads, some empty and some full") {
   const size_t count = (device::kThreads + 9) * device::kTile + 5, k = count / 50;
   auto in = make(Data::normal, count, 1);
   std::fill_n(in.begin() + 3 * device::kTile, 20 * device::kTile, 0.0f);

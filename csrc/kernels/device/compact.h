@@ -1,4 +1,4 @@
-// Stream compaction: the elements of all tiles that are wanted, in one pass.
+// Stream compaction: the elements of all tiles that are wanted, in order, in one pass.
 //
 // A tile learns what the tiles before it keep by decoupled look-back (D. Merrill, M. Garland, "Single-pass Parallel
 // Prefix Scan with Decoupled Look-back", 2016): one word a tile, no atomic per element. Counts are below 2^31.
@@ -55,32 +55,6 @@ PYCOLL_DEVICE Counts look_back(C& on, uint64_t* status, uint32_t tile, Counts ow
   return before;
 }
 
-// These two place a tile's elements in a list. A warp calls them, and its first lane gets the counts before the tile.
-struct InOrder {
-  uint64_t* status;
-
-  template <class C>
-  PYCOLL_DEVICE Counts place(C& on, uint32_t tile, Counts own) const {
-    return look_back(on, status, tile, own);
-  }
-};
-// No tile waits for another, which over a long array would take longer than reading it. There must be no ties.
-struct InAnyOrder {
-  struct Run {
-    uint32_t begin, count;
-  };
-  uint32_t* total;  // 0 before the kernel
-  Run* runs;        // one for each tile
-
-  template <class C>
-  PYCOLL_DEVICE Counts place(C& on, uint32_t tile, Counts own) const {
-    if (lane(on) != 0) return {};
-    const uint32_t begin = own.certain ? on.add(total, own.certain) : 0;
-    runs[tile] = {begin, own.certain};
-    return {begin, 0};
-  }
-};
-
 // A selection rule: the elements above a size are wanted, and then the first `ties` that equal it.
 struct Rule {
   uint32_t above, ties;
@@ -103,8 +77,8 @@ struct Marks {
 };
 
 // Sets before[r] to the counts of the elements before this thread's row r. Returns the counts up to this tile's end.
-template <class C, class Order>
-PYCOLL_DEVICE Counts place_rows(C& on, const Order& order, uint32_t tile, const Marks& marks, Counts (&before)[kRows]) {
+template <class C>
+PYCOLL_DEVICE Counts place_rows(C& on, uint64_t* status, uint32_t tile, const Marks& marks, Counts (&before)[kRows]) {
   constexpr uint32_t bits = 8;  // bits per row count in a word; a count is at most 128
   RowCounts& rows = on.template shared<RowCounts>();
   uint32_t own[2] = {}, upto[2];
@@ -124,7 +98,7 @@ PYCOLL_DEVICE Counts place_rows(C& on, const Order& order, uint32_t tile, const 
   if (warp(on) == 0) {
     const uint32_t count = rows.of[lane(on)], sum = on.scan(count), all = on.shuffle(sum, kWarp - 1);
     const Counts total{all & 0xffffu, all >> 16};
-    const Counts earlier = order.place(on, tile, total);
+    const Counts earlier = look_back(on, status, tile, total);
     rows.of[lane(on)] = sum - count;
     if (lane(on) == 0) rows.before = earlier, rows.own = total;
   }

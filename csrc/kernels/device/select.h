@@ -9,11 +9,11 @@
 namespace pycoll::kernels::device {
 
 struct Collect {
-  static constexpr uint32_t kResidentBlocks = 4;
+  static constexpr uint32_t kResidentBlocks = 3;  // On sm_75, ptxas would spill to fit a fourth.
   TopkJob job;
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
-    find_candidates(on, job);
+    collect(on, job, find_floor(on, job));
   }
 };
 struct Emit {
@@ -29,20 +29,14 @@ struct Emit {
 
 // The offsets of a selection's scratch memory, in this order.
 struct TopkLayout {
-  size_t room, tiles, status, runs, list_bytes, lists, bytes;  // The working state is first, and the lists are two.
+  size_t room, work, status, index, value, bytes;
   constexpr TopkLayout(size_t count, size_t k)
       : room(std::min(count, 2 * k + count / 512 + 4096)),
-        tiles((count + kTile - 1) / kTile),
-        status(round_up(sizeof(TopkWork), 16)),
-        runs(status + (tiles + tiles / kThreads + 1) * sizeof(uint64_t)),
-        list_bytes(2 * round_up(room * sizeof(float), 16)),
-        lists(round_up(runs + tiles * sizeof(InAnyOrder::Run), 16)),
-        bytes(lists + 2 * list_bytes) {}
-
-  Entries list(std::byte* scratch, size_t number) const {
-    std::byte* const first = scratch + lists + number * list_bytes;
-    return {reinterpret_cast<uint32_t*>(first), reinterpret_cast<float*>(first + list_bytes / 2)};
-  }
+        work(0),
+        status((sizeof(TopkWork) + 15) / 16 * 16),
+        index(status + (count + kTile - 1) / kTile * 2 * sizeof(uint64_t)),
+        value(index + (room + 3) / 4 * 4 * sizeof(uint32_t)),
+        bytes(value + room * sizeof(float)) {}
 };
 
 // The arguments of a selection.
@@ -73,15 +67,14 @@ Collecting begin_selection(Machine& machine, const Selection& what, std::byte* s
                     .k = uint32_t(k),
                     .sample = {count, fewest},
                     .out = what.out,
-                    .unordered = layout.list(scratch, 0),
-                    .candidates = layout.list(scratch, 1),
+                    .candidates = {reinterpret_cast<uint32_t*>(scratch + layout.index),
+                                   reinterpret_cast<float*>(scratch + layout.value)},
                     .room = uint32_t(layout.room),
                     .kept = what.kept,
                     .work = reinterpret_cast<TopkWork*>(scratch),
-                    .status = reinterpret_cast<uint64_t*>(scratch + layout.status),
-                    .runs = reinterpret_cast<InAnyOrder::Run*>(scratch + layout.runs)};
+                    .status = reinterpret_cast<uint64_t*>(scratch + layout.status)};
   const uint32_t blocks = std::min(machine.fill(), job.tiles());
-  machine.zero(scratch, layout.runs);
+  machine.zero(scratch, layout.index);
   if (k > 0 || what.residual) machine.run(blocks, Collect{job});
   return {job, std::max(blocks, 1u)};
 }

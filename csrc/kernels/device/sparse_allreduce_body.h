@@ -21,7 +21,7 @@ struct DropZeros {
   template <class C>
   PYCOLL_DEVICE void operator()(C& on) const {
     const TileElements held(on, next_tile(on, &state->next), {from.value(), from.size()});
-    const SelectionOutput<> nonzero{{0, 0}, {status}, to.entries(), to.chunk.entries};
+    const SelectionOutput nonzero{{0, 0}, status, to.entries(), to.chunk.entries};
     const Taken taken =
         write_wanted(on, nonzero, held, [&](uint32_t r, uint32_t c) { return from.index()[held.row(r) + c]; });
     bool finite = true;

@@ -3,8 +3,7 @@
 // Two kernels of phases (phases.h). The first one:
 // sample    twice, 11 bits each: a floor from topk_sample.h, unless an exact selection has kept one
 // collect   one pass over the array: residual += in, entries that reach the floor become candidates and leave the
-//           residual; as a rule at least k, and few more
-// order     the tiles' runs of candidates by tile. A near selection ends here if they are as many as it promises
+//           residual; as a rule at least k, and few more. A near selection ends here if they are as many as it promises
 // The second one, which has only the phases that the number of candidates calls for:
 // restore   if they were too few, or had no room: back into the residual
 // refine    three times, 11, 10 and 10 bits: the k-th magnitude, of the candidates, or then of the whole array
@@ -38,6 +37,7 @@ struct TopkWork {
   uint32_t known;           // 1: the rule needs no histograms
   uint32_t prefix, wanted;  // the upper bits of the k-th size, and how many have them or are yet to be found
   Rule rule;
+  uint32_t next;            // the next tile for collect
   uint32_t arrived[5];      // finished parts of refine and sample
   PhaseCounters phases[2];  // one for each kernel
   uint32_t bins[5][kBins];
@@ -48,15 +48,13 @@ struct TopkJob {
   uint32_t fewest, k;   // enough for a near selection, and wanted; both at most in.count
   TopkSample sample;
   Entries out;  // room for k entries
-  Entries unordered, candidates;
-  uint32_t room;   // the capacity of both
+  Entries candidates;
+  uint32_t room;   // the capacity of `candidates`
   TopkKept* kept;  // or null
   TopkWork* work;
-  uint64_t* status;       // one for each tile of the array, and then one for each group of tiles; zero before
-  InAnyOrder::Run* runs;  // one for each tile
+  uint64_t* status;  // two for each tile of the array, zero before
 
   PYCOLL_ANYWHERE uint32_t tiles() const { return uint32_t((in.count + kTile - 1) / kTile); }
-  PYCOLL_DEVICE uint32_t groups() const { return (tiles() + kThreads - 1) / kThreads; }
 
   // These hold once the first kernel has ended.
   PYCOLL_DEVICE uint32_t collected() const { return work->candidates < room ? work->candidates : room; }
@@ -92,10 +90,11 @@ PYCOLL_DEVICE void sample(C& on, const TopkJob& job, uint32_t level) {
 
 // Returns the least size of a candidate, or 0 if none is wanted.
 template <class C>
-PYCOLL_DEVICE uint32_t find_floor(Phases<C>& phases, const TopkJob& job) {
+PYCOLL_DEVICE uint32_t find_floor(C& on, const TopkJob& job) {
   if (job.k == 0) return 0;
   if (job.kept && job.kept->floor) return job.kept->floor;
   if (job.sample.rank == 0) return 1;
+  Phases<C> phases(on, &job.work->phases[0]);
   PYCOLL_NO_UNROLL
   for (uint32_t level = 0; level < 2; ++level)  // The sample is scattered, so each thread takes one element.
     phases.run(phases.parts_for(job.sample.count), [&](Part<C>& part) { sample(part, job, level); });
@@ -123,11 +122,10 @@ struct TileElements {
   }
 };
 
-// A selection rule, and the list to which its elements go as long as there is room.
-template <class Order = InOrder>
+// A selection rule, and the list to which its elements go in order as long as there is room.
 struct SelectionOutput {
   Rule rule;
-  Order order;
+  uint64_t* status;
   Entries out;
   uint32_t room;
 };
@@ -139,8 +137,8 @@ struct Taken {
 };
 
 // Writes the held elements that the rule wants. `index(r, c)` is an element's index.
-template <class C, class Order, class Index>
-PYCOLL_DEVICE Taken write_wanted(C& on, const SelectionOutput<Order>& to, const TileElements& held, Index index) {
+template <class C, class Index>
+PYCOLL_DEVICE Taken write_wanted(C& on, const SelectionOutput& to, const TileElements& held, Index index) {
   Marks marks{};
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
@@ -154,7 +152,7 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const SelectionOutput<Order>& to, const 
   }
   Taken taken;
   Counts before[kRows];
-  taken.upto = place_rows(on, to.order, held.tile, marks, before);
+  taken.upto = place_rows(on, to.status, held.tile, marks, before);
   PYCOLL_UNROLL
   for (uint32_t r = 0; r < kRows; ++r) {
     taken.of[r] = 0;
@@ -175,9 +173,9 @@ PYCOLL_DEVICE Taken write_wanted(C& on, const SelectionOutput<Order>& to, const 
 }
 
 // Decides from the number of candidates what the second kernel does. One thread calls it.
-PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor) {
+PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor, uint32_t candidates) {
   TopkWork& work = *job.work;
-  const uint32_t candidates = work.candidates;
+  work.candidates = candidates;
   work.prefix = 0, work.wanted = job.k;
   work.entries = job.k;
   // A floor of 1 is no threshold, and leaves out the zeros.
@@ -191,19 +189,20 @@ PYCOLL_DEVICE void decide(const TopkJob& job, uint32_t floor) {
   }
 }
 
-// Collects the candidates of the block's `length` neighbouring tiles.
 template <class C>
-PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor, uint32_t length) {
+PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor) {
   // With floor 0 this wraps around, and nothing is wanted.
-  const SelectionOutput<InAnyOrder> to{{floor - 1, 0}, {&job.work->candidates, job.runs}, job.unordered, job.room};
+  const SelectionOutput to{{floor - 1, 0}, job.status, job.candidates, job.room};
   const bool fed = job.residual.data;
-  const uint32_t first = on.block() * length, end = job.tiles() - first < length ? job.tiles() : first + length;
-  for (uint32_t tile = first; tile < end; ++tile) {
+  uint32_t next;
+  for (uint32_t tile = next_tile(on, &job.work->next); tile < job.tiles(); tile = next) {
     TileElements held(on, tile, job.in);
     Packs<float> lost;
     if (fed) job.residual.load(held.first, lost);
-    if (tile + 1 < end) job.in.expect(on, tile + 1), job.residual.expect(on, tile + 1);
-    if (fed) held.add(lost);
+    // The next tile is claimed while these loads are in flight, and prefetched while this one waits for its offset.
+    next = next_tile(on, &job.work->next);
+    job.in.expect(on, next);
+    if (fed) job.residual.expect(on, next), held.add(lost);
     const Taken taken = write_wanted(on, to, held, [&](uint32_t r, uint32_t c) { return held.row(r) + c; });
     if (fed) {
       PYCOLL_UNROLL
@@ -213,55 +212,8 @@ PYCOLL_DEVICE void collect(C& on, const TopkJob& job, uint32_t floor, uint32_t l
       }
       job.residual.store(held.first, held.x);
     }
+    if (tile == job.tiles() - 1 && on.thread() == 0) decide(job, floor, taken.upto.certain);
   }
-}
-
-// Replaces the beginning of each run in the block's group by its distance to where the run belongs, modulo 2^32.
-template <class C>
-PYCOLL_DEVICE void find_order(C& on, const TopkJob& job) {
-  struct Group {
-    uint32_t own, before;
-  };
-  Group& group = on.template shared<Group>();
-  const uint32_t tile = on.block() * kThreads + on.thread();
-  const InAnyOrder::Run run = tile < job.tiles() ? job.runs[tile] : InAnyOrder::Run{};
-  const uint32_t upto = scan_block(on, run.count);
-  if (on.thread() == kThreads - 1) group.own = upto;
-  on.sync();
-  if (warp(on) == 0) {
-    const Counts before = look_back(on, job.status + job.tiles(), on.block(), {group.own, 0});
-    if (lane(on) == 0) group.before = before.certain;
-  }
-  on.sync();
-  if (tile < job.tiles()) job.runs[tile].begin = group.before + upto - run.count - run.begin;
-}
-
-// Candidates that did not all have room stay unordered, since they only go back.
-template <class C>
-PYCOLL_DEVICE void put_in_order(C& on, const TopkJob& job) {
-  const bool had_room = job.work->candidates <= job.room;
-  share(on, job.collected(), [&](uint64_t i) {
-    const uint32_t index = job.unordered.index[i];
-    const float value = job.unordered.value[i];
-    const uint32_t place = uint32_t(i) + (had_room ? job.runs[index / kTile].begin : 0);
-    job.candidates.index[place] = index, job.candidates.value[place] = value;
-  });
-}
-
-// Runs the phases of the first kernel.
-template <class C>
-PYCOLL_DEVICE PYCOLL_IN_PLACE void find_candidates(C& on, const TopkJob& job) {
-  // A part costs two atomic operations, but long parts leave blocks idle at the end.
-  constexpr uint32_t kMostTiles = 8, kPartsOfBlock = 4;
-  Phases<C> phases(on, &job.work->phases[0]);
-  const uint32_t floor = find_floor(phases, job), wanted = job.tiles() / (kPartsOfBlock * on.blocks()) + 1;
-  const uint32_t length = wanted < kMostTiles ? wanted : kMostTiles;
-  phases.run((job.tiles() + length - 1) / length, [&](Part<C>& part) { collect(part, job, floor, length); });
-  phases.run(job.groups(), [&](Part<C>& part) {
-    if (part.block() == 0 && part.thread() == 0) decide(job, floor);
-    find_order(part, job);
-  });
-  phases.run(phases.parts_for(job.room / 8 + 1), [&](Part<C>& part) { put_in_order(part, job); });
 }
 
 template <class C>
@@ -304,7 +256,7 @@ PYCOLL_DEVICE void keep(const TopkJob& job) {
 template <class C>
 PYCOLL_DEVICE void emit(C& on, const TopkJob& job) {
   const bool from_array = job.work->from_array;
-  const SelectionOutput<> to{job.work->rule, {job.status}, job.out, job.k};
+  const SelectionOutput to{job.work->rule, job.status + job.tiles(), job.out, job.k};
   if (job.kept && on.block() == 0 && on.thread() == 0) keep(job);
   const TileElements held(on, on.block(), job.searched());
   const auto index = [&](uint32_t r, uint32_t c) {
