@@ -157,7 +157,7 @@ class ProcessGroup(PlainCalls, dist.ProcessGroup):
         return part
 
     def _name_of_split(self, ranks: list[int]) -> str:
-        """Returns a name for the next subgroup that its ranks agree on. All of this group's call it for each split.
+        """Returns a name that the next subgroup's ranks agree on. Every rank of this group calls it for each split.
 
         torch's own name may differ between them, since older releases hash the number of a rank's groups into it.
         """

@@ -38,4 +38,4 @@ def test_an_unknown_name_gets_the_near_ones():
 def test_the_manual_and_the_makefiles_name_benchmarks_that_exist():
     patterns = "README.md", "Makefile", "docs/**/*.md", "bench/**/*.md", "tools/make/*.mk"
     text = "".join(file.read_text() for pattern in patterns for file in ROOT.glob(pattern))
-    assert {"ordinary"} <= set(re.findall(r"bench/run\.py ([a-z_]+)", text)) <= MODULES.keys()
+    assert {"ordinary"} <= set(re.findall(r"bench/run\.py ([a-z][a-z0-9_]*)", text)) <= MODULES.keys()

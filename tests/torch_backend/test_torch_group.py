@@ -53,7 +53,9 @@ CALLS = [
 
 def test_a_wrong_argument_on_one_rank():
     """All raise its sentence, where it is found before the core is called too, and are in step afterwards."""
-    named = {name for name, thing in vars(Collectives).items() if not name.startswith("_") and thing.__name__ == name}
+    named = {
+        name for name, thing in vars(Collectives).items() if name[0] != "_" and getattr(thing, "__name__", "") == name
+    }
     assert named - {"barrier"} == {name for name, *_ in CALLS}
 
     def body(group):
