@@ -33,7 +33,14 @@ def gloo_replaced_by() -> str:
         return "" if keeps_gloo() else "PYCOLL_REPLACE_GLOO"
     if "PYCOLL_RUN_RANK" in os.environ:
         return LAUNCHER
+    if takes_local_steps():
+        return "PYCOLL_SYNC_EVERY"
     return "" if _normalized_value("PYCOLL_CODEC") in ("", "none", *_OFF_VALUES) else "PYCOLL_CODEC"
+
+
+def takes_local_steps() -> bool:
+    """Returns whether PYCOLL_SYNC_EVERY asks for local steps. An invalid value does, so that it gets reported."""
+    return _normalized_value("PYCOLL_SYNC_EVERY") not in ("", "1", *_OFF_VALUES)
 
 
 def keeps_gloo(env: Mapping[str, str] = os.environ) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from .state import gloo_replaced_by, imports_lazily, keeps_gloo
+from .state import gloo_replaced_by, imports_lazily, keeps_gloo, takes_local_steps
 
 _is_encrypted = False  # whether pycoll.init() has made a world that uses TLS
 
@@ -39,7 +39,7 @@ class _Plugins(dict[str, Any]):
 def register() -> None:
     """Registers the "pycoll" backend and the "mpi://" rendezvous with torch.distributed. Idempotent.
 
-    It also replaces Gloo and NCCL if the environment asks for that, and applies PYCOLL_CODEC.
+    It also replaces Gloo and NCCL if the environment asks for that, and applies PYCOLL_CODEC and PYCOLL_SYNC_EVERY.
     """
     import torch.distributed as dist
 
@@ -56,6 +56,8 @@ def register() -> None:
         _warn_of_plaintext_gloo()
     if os.environ.get("PYCOLL_CODEC", "").strip():
         _apply_codec_variable()
+    if takes_local_steps():
+        _apply_local_steps()
     if os.environ.get("PYCOLL_DDP_CODEC", "").strip():
         _refuse_ddp("PYCOLL_DDP_CODEC")
 
@@ -103,13 +105,14 @@ def _warn_of_plaintext_gloo() -> None:
 
 
 @functools.cache
+def _load(module: str) -> Any:
+    _load_backend()
+    return importlib.import_module(f"pycoll.{module}")
+
+
+@functools.cache
 @_lazy_imports()
 def _apply_codec_variable() -> None:
-    @functools.cache
-    def load(module: str) -> Any:
-        _load_backend()
-        return importlib.import_module(f"pycoll.torch.{module}")
-
     try:
         from pycoll.runtime.environment.settings import imposed_codec
         from pycoll.runtime.torch_internals import codec_option, ddp_codec, fsdp_codec
@@ -117,10 +120,22 @@ def _apply_codec_variable() -> None:
         if codec := imposed_codec():
             option = codec_option.Option(codec)
             watch = codec_option.UseWatch(option)
-            ddp_codec.install(option, functools.partial(load, "ddp.default_hook"), watch)
-            fsdp_codec.install(functools.partial(load, "fsdp.default_fsdp"), option, watch)
+            ddp_codec.install(option, functools.partial(_load, "torch.ddp.default_hook"), watch)
+            fsdp_codec.install(functools.partial(_load, "torch.fsdp.default_fsdp"), option, watch)
     except Exception as error:  # It would make `import torch` fail.
         sys.stderr.write(f"pycoll: PYCOLL_CODEC is set, but gradients stay uncompressed: {error}\n")
+
+
+@functools.cache
+@_lazy_imports()
+def _apply_local_steps() -> None:
+    try:
+        from pycoll.runtime.torch_internals import ddp_local_steps
+
+        load_job, load_hook = (functools.partial(_load, name) for name in ("local_steps.job", "torch.ddp.default_hook"))
+        ddp_local_steps.install(load_job, load_hook)
+    except Exception as error:  # It would make `import torch` fail.
+        sys.stderr.write(f"pycoll: PYCOLL_SYNC_EVERY is set, but gradients are averaged in every step: {error}\n")
 
 
 @functools.cache

@@ -48,6 +48,7 @@ MODULES = {
     "sharded": "workloads.sharded",
     "step_time": "workloads.step_time",
     "language_model": "training.language_model",
+    "local_steps": "training.local_steps",
     "sites": "training.sites",
     "slow_link": "training.slow_link",
     "time_to_accuracy": "training.time_to_accuracy",

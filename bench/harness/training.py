@@ -26,30 +26,43 @@ def run(places: Sequence[int], body: Callable[[int], Any], timeout: float, rate:
     return run_forks(places, body, timeout, rate, delay)
 
 
+def other_port() -> str:
+    """Returns a port for torch's store that pycoll.init() does not take."""
+    return str(int(os.environ["MASTER_PORT"]) + 10_000)
+
+
 def start_process_group(backend: str) -> None:
-    """Collective. It takes another port than pycoll.init(). "gloo" is the real one."""
-    os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=str(int(os.environ["MASTER_PORT"]) + 10_000))
+    """Collective. "gloo" is the real one."""
+    os.environ.update(GLOO_SOCKET_IFNAME="eth0", MASTER_PORT=other_port())
     if backend == "gloo":
         init_gloo(timeout=_TIMEOUT)
     else:
         dist.init_process_group(backend, timeout=_TIMEOUT)
 
 
-def start_with_codec(codec: str) -> None:
-    """Collective. It starts as a script for Gloo does under PYCOLL_CODEC, which puts pycoll in Gloo's place."""
-    os.environ.update(GLOO_SOCKET_IFNAME="eth0", PYCOLL_CODEC=codec)
+def start_with(**variables: str) -> None:
+    """Collective. It starts as a script for Gloo does under PYCOLL_CODEC or PYCOLL_SYNC_EVERY, which replace Gloo."""
+    os.environ.update(variables, GLOO_SOCKET_IFNAME="eth0")
     _pycoll_startup.torch.register()  # torch was imported before the variable was set.
     dist.init_process_group("gloo", timeout=_TIMEOUT)
     if is_on_gloo(dist.group.WORLD):
         raise RuntimeError("wanted pycoll in Gloo's place, but the group is on Gloo; unset PYCOLL_REPLACE_GLOO")
 
 
-def ddp(model: torch.nn.Module, hook: str = "", rank: int = 4, dense_steps: int = 2) -> torch.nn.Module:
-    """DDP with torch's hook "bf16", "fp16" or "powersgd". The last takes a rank, and at least two dense steps."""
+def ddp(
+    model: torch.nn.Module, hook: str = "", rank: int = 4, dense_steps: int = 2, *, is_warm: bool = False
+) -> torch.nn.Module:
+    """DDP with torch's hook "bf16", "fp16" or "powersgd". The last takes a rank, and at least two dense steps.
+
+    is_warm: it starts as if the first broadcast and the dense steps were done, which suits only timings.
+    """
     # It has one bucket, because PowerSGD's hook would take all of Gloo's threads for two, and stall.
-    wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True, bucket_cap_mb=1 << 14)
+    wrapped = torch.nn.parallel.DistributedDataParallel(
+        model, gradient_as_bucket_view=True, bucket_cap_mb=1 << 14, init_sync=not is_warm
+    )
     if hook == "powersgd":
         state = powerSGD_hook.PowerSGDState(None, rank, dense_steps, orthogonalization_epsilon=1e-8)
+        state.iter = dense_steps * is_warm
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     elif hook:
         # Under its own name, DDP refuses the bf16 hook without a GPU, although Gloo sums bfloat16.

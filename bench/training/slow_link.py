@@ -131,7 +131,7 @@ def train(task: Task, method: str, rank: int) -> dict[str, Any]:
         optimizer = pycoll.DistributedOptimizer(optimizer, model.named_parameters(), codec=CODECS[method])
     else:
         if method == OPTION:
-            training.start_with_codec("auto")
+            training.start_with(PYCOLL_CODEC="auto")
         else:
             training.start_process_group("gloo")
         comm = dist

@@ -137,7 +137,7 @@ def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
         return net, pycoll.DistributedOptimizer(adam, net.named_parameters(), codec=codec, delay=1)
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     if method.startswith("ddp="):
-        training.start_with_codec(method.removeprefix("ddp="))
+        training.start_with(PYCOLL_CODEC=method.removeprefix("ddp="))
     elif method.startswith("gloo"):
         training.start_process_group("gloo")
     else:

@@ -91,7 +91,7 @@ def compare_with_ddp(
 def measure_shape(first: Any, codec: str, tokens: int, rounds: int, rank: int) -> dict[str, Any]:
     """The milliseconds of a step by each method, each on a copy of the model `first`."""
     disable_lossless()
-    training.start_process_group("gloo") if codec == "dense" else training.start_with_codec(codec)
+    training.start_process_group("gloo") if codec == "dense" else training.start_with(PYCOLL_CODEC=codec)
     comm, models = pycoll.init(), {method: copy.deepcopy(first) for method in (BOUND, "DDP", "wrapper")}
 
     def step_of(method: str, model: Any) -> Callable[[], None]:

@@ -17,6 +17,9 @@ from .local.rounds import Rounds
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+#: SparseLoCo's defaults.
+DECAY, ORTHOGONAL_GAIN = 0.5, 4.0
+
 
 class DiLoCo(LocalOptimizer):
     """Wraps a torch optimizer: each rank takes `sync_every` local steps, then an outer optimizer uses the mean
@@ -105,7 +108,7 @@ class LocalSGD(LocalOptimizer):
         on_members: Callable[[list[int]], object] | None = None,
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha)
-        super().__init__(optimizer, named_parameters, comm, rounds, _plain_sgd, on_failure, on_members)
+        super().__init__(optimizer, named_parameters, comm, rounds, plain_sgd, on_failure, on_members)
 
 
 class SparseLoCo(LocalOptimizer):
@@ -145,8 +148,8 @@ class SparseLoCo(LocalOptimizer):
         outer_optimizer: OuterOptimizer | None = None,
         codec: Codec | str | None = "tiles:0.06",
         feedback: bool = True,
-        decay: float = 0.5,
-        orthogonal_gain: float | None = 4.0,
+        decay: float = DECAY,
+        orthogonal_gain: float | None = ORTHOGONAL_GAIN,
         fragments: int = 1,
         delay: int = 0,
         alpha: float | None = None,
@@ -155,7 +158,7 @@ class SparseLoCo(LocalOptimizer):
     ) -> None:
         rounds = Rounds(sync_every, codec, feedback, fragments, delay, alpha, decay, orthogonal_gain, True)
         super().__init__(
-            optimizer, named_parameters, comm, rounds, outer_optimizer or _plain_sgd, on_failure, on_members
+            optimizer, named_parameters, comm, rounds, outer_optimizer or plain_sgd, on_failure, on_members
         )
 
 
@@ -167,7 +170,8 @@ def _nesterov(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=0.7, momentum=0.9, nesterov=True, foreach=True)
 
 
-def _plain_sgd(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
+def plain_sgd(parameters: list[torch.nn.Parameter]) -> torch.optim.Optimizer:
+    """Returns the outer optimizer that applies the pseudo-gradient as it is."""
     return torch.optim.SGD(parameters, lr=1.0)
 
 

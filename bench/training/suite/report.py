@@ -42,6 +42,9 @@ class Report:
             if reference := dense.get((reference_of(run["task"]), run["seed"])):
                 self._pairs.setdefault(run["task"], {}).setdefault(run["method"], []).append((run, reference))
 
+    def methods_of(self, task: str) -> list[str]:
+        return list(self._pairs.get(task, ()))
+
     def loss(self, task: str, method: str) -> float:
         """Per cent above the dense loss."""
         return mean(100 * (run["loss"] / dense["loss"] - 1) for run, dense in self._pairs[task][method])

@@ -34,6 +34,11 @@ class Task:
     muon: Callable[..., torch.optim.Optimizer] | None = None
     outliers: int = 1
 
+    @property
+    def whole_batch(self) -> int:
+        """The examples of all ranks in a step."""
+        return self.batch * self.ranks
+
     def optimizers(self, model: nn.Module) -> list[torch.optim.Optimizer]:
         """If there is a `muon`, it takes the matrices of the model's blocks."""
         trained = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
@@ -83,6 +88,10 @@ class Task:
 
 class SplitTask(Task):
     """`batch` is that of all ranks together. A step has the same examples on any number of ranks."""
+
+    @property
+    def whole_batch(self) -> int:
+        return self.batch
 
     def batches(self, rank: int, seed: int) -> tuple[torch.Tensor, ...]:
         generator = torch.Generator().manual_seed(seed)

@@ -41,11 +41,18 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     gloo("--replace-gloo", action="store_true", help="replace Gloo (the default) despite PYCOLL_REPLACE_GLOO=0")
     add("--keep-nccl", action="store_true", help="keep NCCL between hosts, in plaintext: sets PYCOLL_KEEP_NCCL")
     add("--replace-jax", action="store_true", help="run JAX's CPU collectives over pycoll: sets PYCOLL_REPLACE_JAX")
-    add(
+    method = parser.add_mutually_exclusive_group().add_argument
+    method(
         "--codec",
         type=str.lower,
         choices=IMPOSED_CODECS,
         help="compress the gradients of an unchanged DDP, FSDP2 or HSDP script between hosts: sets PYCOLL_CODEC",
+    )
+    method(
+        "--sync-every",
+        type=values.count,
+        metavar="N",
+        help="let the hosts of an unchanged DDP script take N local steps between exchanges: sets PYCOLL_SYNC_EVERY",
     )
     add(
         "--secure", action="store_true", help="use mTLS also within a host, and refuse MPI and Gloo: sets PYCOLL_SECURE"

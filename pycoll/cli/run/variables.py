@@ -66,6 +66,8 @@ def variables_of(args: argparse.Namespace, *, elsewhere: bool) -> Variables:
         chosen["PYCOLL_REPLACE_JAX"] = "1"
     if args.codec:
         chosen["PYCOLL_CODEC"] = args.codec
+    if args.sync_every:
+        chosen["PYCOLL_SYNC_EVERY"] = str(args.sync_every)
     if args.secure:
         chosen["PYCOLL_SECURE"] = "1"
     if args.timeout is not None:

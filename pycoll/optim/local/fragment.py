@@ -19,6 +19,7 @@ from ..orthogonal import is_matrix
 from .flat import Flat
 from .resets import Resets
 from .rounds import Rounds
+from .step_limit import StepLimit
 from .update_rule import UpdateRule
 
 _UNMASKED_VERSION = 1  # The version of the entry "unmasked" in a state dict.
@@ -43,14 +44,15 @@ class Fragment:
         update_rule: UpdateRule,
     ) -> None:
         self._comm, self._update_rule = comm, update_rule
-        self._flat = Flat(parameters)
-        self.shared = torch.nn.Parameter(self._flat.read())
+        self.flat = Flat(parameters)
+        self.shared = torch.nn.Parameter(self.flat.read())
         self._outer_optimizer = outer_optimizer([self.shared])
         compression = Compression(rounds.codec, rounds.feedback) if rounds.codec else None
         view = FeedbackStore(compression).view(FlatLayout.without_gaps([self.shared]))
         self._feedback = view.feedback
         self.residual = view.residual
-        self.resets = Resets(self._flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
+        self.resets = Resets(self.flat, self.shared, self._outer_optimizer, self.residual, rounds.sync_every)
+        self.limit = StepLimit(comm, self.shared.detach(), update_rule.ranks) if rounds.limits_step else None
         self._mean: torch.Tensor | None = None  # The mean pseudo-gradient, once the work is done.
         self._parameters_at_launch: torch.Tensor | None = (
             None  # This rank's parameters at launch(), if it keeps its progress.
@@ -79,7 +81,7 @@ class Fragment:
 
     def shared_values(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yields each parameter with its global values."""
-        return zip(self._flat.parameters, self._flat.split(self.shared), strict=True)
+        return zip(self.flat.parameters, self.flat.split(self.shared), strict=True)
 
     @property
     def under_way(self) -> bool:
@@ -90,9 +92,11 @@ class Fragment:
     def launch(self, alpha: float | None) -> None:
         """Starts to average the ranks' changes since the last synchronization. alpha: as later passed to merge()."""
         self.resets.on_launch()
-        self._parameters_at_launch = self._flat.read() if alpha is None else None
-        self._mean = self._flat.subtracted_from(self.shared)
+        self._parameters_at_launch = self.flat.read() if alpha is None else None
+        self._mean = self.flat.subtracted_from(self.shared)
         self._unmasked_indices = []
+        if self.limit:
+            self.limit.launch(self._mean)
         if self._update_rule.fills_zeros:
             self._trained_zeros.post(self._comm, self._changed_all_zeros)
         if self._codec:
@@ -117,7 +121,7 @@ class Fragment:
 
     def _changed_all_zeros(self) -> np.ndarray:
         assert self._mean is not None
-        pairs = zip(self._flat.split(self.shared), self._flat.split(self._mean), strict=True)
+        pairs = zip(self.flat.split(self.shared), self.flat.split(self._mean), strict=True)
         return np.array(
             [is_matrix(x) and not x.all() and bool(x.logical_or(change).all()) for x, change in pairs], bool
         )
@@ -135,35 +139,44 @@ class Fragment:
         self.wait()
         assert self._mean is not None
         held = self.resets.on_arrival(self._mean)
-        self._update_rule.scale_(self._mean, self.shared, self._flat, self._unmasked_indices)
+        self._update_rule.scale_(self._mean, self.shared, self.flat, self._unmasked_indices)
+        if self.limit:
+            self.limit.apply_(self._mean)
         self.shared.grad, self._mean = self._mean, None
         self._outer_optimizer.step()
         self.shared.grad = None
-        self._flat.read_into(self.shared, self.resets.pinned)  # The outer optimizer may have weight decay.
+        self.flat.read_into(self.shared, self.resets.pinned)  # The outer optimizer may have weight decay.
         launched, self._parameters_at_launch = self._parameters_at_launch, None
         self.differs = alpha != 0
         if alpha:
-            own = self._flat.read()
-            self._flat.write(torch.lerp(self.shared, own, alpha, out=own), held)
+            own = self.flat.read()
+            self.flat.write(torch.lerp(self.shared, own, alpha, out=own), held)
         elif alpha is None and launched is not None:
-            self._flat.write(self._flat.read().sub_(launched).add_(self.shared), held)
+            self.flat.write(self.flat.read().sub_(launched).add_(self.shared), held)
         else:
             self.write_global()
 
     @torch.no_grad()
     def write_global(self) -> None:
         """Writes the global parameters into the model."""
-        self._flat.write(self.shared, self.resets.pinned)
+        self.flat.write(self.shared, self.resets.pinned)
+
+    @torch.no_grad()
+    def shift(self, change: torch.Tensor) -> None:
+        """Subtracts `change` from the global parameters, for an edit that the ranks' own parameters get too."""
+        self.shared.sub_(change)
+        if self._parameters_at_launch is not None:
+            self._parameters_at_launch.sub_(change)
 
     @contextmanager
     def using_global(self) -> Iterator[None]:
         """Temporarily writes the global parameters into the model, except those that the script has just replaced."""
-        own, resets = self._flat.read(), self.resets
-        self._flat.write(self.shared, resets.pinned | resets.watch.replaced(resets.pinned))
+        own, resets = self.flat.read(), self.resets
+        self.flat.write(self.shared, resets.pinned | resets.watch.replaced(resets.pinned))
         try:
             yield
         finally:
-            self._flat.write(own)
+            self.flat.write(own)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this rank's state, after waiting for a pseudo-gradient in flight."""
@@ -187,9 +200,9 @@ class Fragment:
         """Raises InvalidArgument for a damaged state_dict()."""
         for key in ("mean", "residual", *({"launched"} & saved.state.keys())):
             if (got := saved.get(key)) is not None and not (torch.is_tensor(got) and got.shape == self.shared.shape):
-                raise saved.wrong(key, f"None or a flat tensor of {self._flat.count} elements")
+                raise saved.wrong(key, f"None or a flat tensor of {self.flat.count} elements")
         if "unmasked" in saved.state:
-            saved.part("unmasked").versioned(_UNMASKED_VERSION).wholes("parameters", len(self._flat.parameters))
+            saved.part("unmasked").versioned(_UNMASKED_VERSION).wholes("parameters", len(self.flat.parameters))
         saved.whole("rounds")
         saved.flag("differs")
         self.resets.check(saved.part("resets"))
@@ -219,7 +232,7 @@ class Fragment:
     def stats(self) -> dict[str, Any]:
         """Returns the numbers of elements and of rounds so far, and the residual's norm."""
         norm = 0.0 if self.residual is None else float(torch.linalg.vector_norm(self.residual))
-        return {"elements": self._flat.count, "rounds": self._rounds, "residual_norm": norm}
+        return {"elements": self.flat.count, "rounds": self._rounds, "residual_norm": norm}
 
     def wait(self) -> None:
         """Waits until the pseudo-gradient in flight, if any, is averaged."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -30,14 +30,13 @@ from ...training.state.checkpoint import (
     states_of,
     warn_of_loss,
 )
-from ...training.state.checksums import Checksums, equalize
 from ...training.state.state_dicts import VERSION
 from ..buckets import Named
-from .fragment import Fragment, OuterOptimizer, partition
+from .fragment import OuterOptimizer
 from .model_averaging import ModelAveragingOptimizer
-from .round_watch import RoundWatch
 from .rounds import Rounds
-from .shards import by_replication, communicator_of, is_mesh
+from .shards import communicator_of, is_mesh
+from .synchronizer import Synchronizer
 from .update_rule import UpdateRule
 
 if TYPE_CHECKING:
@@ -79,22 +78,18 @@ class LocalOptimizer(ModelAveragingOptimizer):
         ranks_at_start = self._comm.size
         if self.goes_on:
             self._comm = cast("Communicator", ContinuingCommunicator(self._comm, on_members))
-        self._rounds, self._steps = rounds, 0
         self._restored_parameters = False
+        self._rule = UpdateRule(rounds, optimizer, ranks_at_start)
+        trained = [(self._names[id(parameter)], parameter) for parameter in self._trained]
         try:
-            with agreement(self._comm, caller) as facts:
-                parts = partition(self._trained, rounds.fragments)
-                groups = [(i, group) for i, part in enumerate(parts) for group in by_replication(part)]
-                self._first_launches = [rounds.sync_every * (i + 1) // len(parts) for i, _ in groups]
-                self._rule = rule = UpdateRule(rounds, optimizer, ranks_at_start)
-                self._fragments = [Fragment(self._comm, group, outer_optimizer, rounds, rule) for _, group in groups]
-                facts.update(fact for fragment in self._fragments for fact in fragment.facts())
+            self._synchronizer = Synchronizer(
+                caller, self._comm, optimizer, trained, self._model, rounds, outer_optimizer, self._rule
+            )
         except Exception:
             self._comm.close()
             raise
-        self._resets = [fragment.resets for fragment in self._fragments]
-        self._checksums = Checksums()
-        self._options = RoundWatch(caller, self._comm, optimizer, self._checksums, self._resets)
+        self._fragments, self._resets = self._synchronizer.fragments, self._synchronizer.resets
+        self._options = self._synchronizer.options
         self._model.keep_buffers()
         journal().systems.add(self)
 
@@ -105,75 +100,14 @@ class LocalOptimizer(ModelAveragingOptimizer):
             warn_of_loss(type(self).__name__, self._comm.rank, f"{cause}; {advice}")
         self._restored_parameters = False
         is_idle = closure is None and all(parameter.grad is None for parameter in self._trained)
-        step, delay = self._steps + 1, self._rounds.delay
-        is_local = not any(self._is_due(step, first + late) for first in self._first_launches for late in (0, delay))
+        is_local = self._synchronizer.is_next_step_local
         for resets in self._resets:
             resets.follow_edits(is_step=True, is_idle=is_idle, is_local=is_local)
 
-    def _is_due(self, step: int, first: int) -> bool:
-        """Whether `step` is the step `first`, or whole rounds after it."""
-        return step >= first and (step - first) % self._rounds.sync_every == 0
-
     def _communicate(self) -> None:
-        self._steps += 1
+        self._synchronizer.advance(self.own_options)
         for resets in self._resets:
-            resets.follow_freezes(is_step=True)
-        every, delay = self._rounds.sync_every, self._rounds.delay
-        # Without a delay, ranks would wait for the comparison's latency before they could send pseudo-gradients.
-        comparison = every if delay else every - every // 2
-        # The checksums are taken a step ahead, so that the comparison does not wait for a GPU.
-        if self._is_due(self._steps, comparison - 1 if comparison > delay + 1 else comparison):
-            self._checksums.advance(every, chain(self._global_parameters(), self._model.buffers()))
-        if self._is_due(self._steps, comparison):
-            self._options.post(self.own_options)
-        if self._steps % every == delay:
-            self._reconcile()
-            if self._comm.size > 1:
-                self._model.end_step(self._repeat)
-        if self._steps % every == delay or any(resets.replaced for resets in self._resets):
-            self._model.keep_buffers()
-        for fragment, first in zip(self._fragments, self._first_launches, strict=True):
-            fragment.differs = True
-            if self._is_due(self._steps, first):
-                fragment.launch(self._rounds.kept)
-            if self._is_due(self._steps, first + delay):
-                fragment.merge(self._rounds.kept)
-            fragment.resets.watch.record()
-
-    def _global_parameters(self) -> Iterator[Named]:
-        for fragment in self._fragments:
-            yield from ((self._names[id(parameter)], values) for parameter, values in fragment.shared_values())
-
-    def _reconcile(self) -> None:
-        """Finishes the comparison of options, then equalizes parameters that any rank replaced or froze. Collective."""
-        self._options.wait()
-        may_differ = self._checksums.may_differ
-        self._checksums.discard()
-        due = [fragment for fragment in self._fragments if fragment.resets.is_due]
-        for fragment in due:
-            fragment.resets.reconcile(self._comm)
-            fragment.forget_masks()  # The script may have pruned the model.
-        if may_differ and not due:
-            self._model.note_mismatch()
-            if self._repeat(self._equalize):
-                self._checksums.note_repair()
-
-    def _equalize(self, comm: Communicator) -> bool:
-        """Compares the ranks' global parameters, and returns whether it has repaired rounding differences.
-
-        It does nothing if the script has meanwhile replaced or frozen weights on some rank, since the global parameters
-        may then differ until the next _reconcile().
-        """
-        if any(comm.allgather_object(any(resets.changed for resets in self._resets))):
-            return False
-        return equalize(type(self).__name__, comm, list(self._global_parameters()))
-
-    def _repeat(self, work: Callable[[Communicator], Any]) -> Any:
-        """Runs collective work. With on_failure="continue", repeats it until it completes without losing a rank."""
-        if not isinstance(self._comm, ContinuingCommunicator):
-            return work(self._comm)
-        recovery = recovery_of(self._comm)
-        return recovery.run(lambda: work(recovery.comm))
+            resets.watch.record()
 
     def synchronize(self) -> None:
         """Gives all ranks the same parameters, and rank 0's buffers. A round then begins. Collective.
@@ -188,22 +122,9 @@ class LocalOptimizer(ModelAveragingOptimizer):
         for resets in self._resets:
             resets.follow_edits(is_step=False)
             resets.follow_freezes(is_step=False)
-        self._options.post(self.own_options)
-        self._reconcile()
-        for fragment in self._fragments:
-            if fragment.under_way:
-                fragment.merge(self._rounds.kept)
-        behind = [fragment for fragment in self._fragments if fragment.differs]
-        for fragment in behind:
-            fragment.launch(0.0)
-        for fragment in behind:
-            fragment.merge(0.0)
-        for fragment in self._fragments:
-            fragment.write_global()
-            fragment.resets.watch.record()
-        self._model.synchronize(self._repeat)
-        self._model.keep_buffers()
-        self._steps = 0
+        self._synchronizer.end_round(self.own_options)
+        for resets in self._resets:
+            resets.watch.record()
 
     @contextmanager
     def global_parameters(self) -> Iterator[None]:
@@ -218,7 +139,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         with ExitStack() as stack:
             stack.callback(self._reshard)
             is_loaded = any(resets.watch.replaced(resets.pinned) for resets in self._resets)
-            if self._steps and self._steps % self._rounds.sync_every != self._rounds.delay and not is_loaded:
+            if self._synchronizer.steps and not (self._synchronizer.has_just_merged or is_loaded):
                 stack.enter_context(self._model.kept_buffers())
             for fragment in self._fragments:
                 stack.enter_context(fragment.using_global())
@@ -232,10 +153,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         wait_for_fragments(self)
         self._options.wait()
         recovery_of(ranks).follow(lineage_of(ranks).move(comm))
-        self._checksums.reset()
-        self._model.restart()
-        for fragment in self._fragments:
-            fragment.forget_masks()  # Newcomers know nothing of earlier rounds.
+        self._synchronizer.restart()
         return None
 
     def residuals(self) -> list[torch.Tensor]:
@@ -254,7 +172,8 @@ class LocalOptimizer(ModelAveragingOptimizer):
         optimizers' state and the residuals. It differs between ranks, so each rank saves its own. Waits for fragments
         in flight, which resume from that point after loading."""
         self._options.receive_flags()
-        own = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size, "steps": self._steps}
+        steps = self._synchronizer.steps
+        own = {"version": VERSION, "rank": self._comm.rank, "ranks": self._comm.size, "steps": steps}
         shard = {"shard": self._position} if self._position else {}
         return self._state_with({**own, **shard, "fragments": [fragment.state_dict() for fragment in self._fragments]})
 
@@ -281,7 +200,7 @@ class LocalOptimizer(ModelAveragingOptimizer):
         residuals = inherited(rank, ranks, parts, "residuals")
         own = parts[rank % len(parts)]
         self.optimizer.load_state_dict(states[rank % len(states)])
-        self._steps = own["steps"]
+        self._synchronizer.steps = own["steps"]
         self._model.drop_kept_buffers()
         self._options.receive_flags()  # Otherwise they would be taken for those of the loaded round.
         for i, (fragment, saved) in enumerate(zip(self._fragments, own["fragments"], strict=True)):
@@ -323,6 +242,21 @@ class LocalOptimizer(ModelAveragingOptimizer):
         ``"fragments"`` lists each fragment's ``elements``, ``rounds`` and ``residual_norm``.
         """
         return {**super().stats(), "fragments": [fragment.stats() for fragment in self._fragments]}
+
+    def close(self) -> None:
+        """Ends the round, as synchronize() does, and closes the communicator. Collective.
+
+        The wrapped optimizer stays usable. After a failure, or while an exception is being handled, it only closes.
+        """
+        try:
+            if self._has_open_round and not (self._comm.closed or self._comm.failed or sys.exception()):
+                self.synchronize()
+        finally:
+            super().close()
+
+    @property
+    def _has_open_round(self) -> bool:
+        return self._comm.size > 1 and any(each.differs or each.under_way for each in self._fragments)
 
 
 def wait_for_fragments(optimizer: LocalOptimizer) -> None:

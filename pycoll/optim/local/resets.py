@@ -63,9 +63,13 @@ class Resets:
         """
         self.deferred |= self.watch.accept(self.pinned, is_step=is_step, may_be_late=is_local and not is_idle)
         if self.deferred and not (is_idle and self.watch.was_edited):
-            self._reset(self.deferred)
-            self.replaced |= self.deferred
+            self.replace(self.deferred)
             self.deferred = set()
+
+    def replace(self, indices: set[int]) -> None:
+        """Makes the model's values of these parameters the global ones."""
+        self._reset(indices)
+        self.replaced |= indices
 
     def follow_freezes(self, *, is_step: bool) -> None:
         """Excludes newly frozen parameters from the outer step, and includes unfrozen ones again."""

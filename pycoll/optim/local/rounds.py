@@ -16,6 +16,7 @@ class Rounds:
 
     keeps_progress: if `alpha` is None, a rank's parameters after a synchronization are the global ones plus its own
         steps during the `delay`.
+    limits_step: the outer step has a StepLimit, which no state dict holds.
     """
 
     sync_every: int
@@ -27,6 +28,7 @@ class Rounds:
     decay: float = 1.0
     orthogonal_gain: float | None = None
     keeps_progress: bool = False
+    limits_step: bool = False
 
     @property
     def kept(self) -> float | None:

@@ -72,6 +72,7 @@ NAMES = (
     "PYCOLL_STORES",
     "PYCOLL_SITE",
     "PYCOLL_SITES",
+    "PYCOLL_SYNC_EVERY",
     "PYCOLL_TIMELINE",
     "PYCOLL_TIMEOUT",
     "PYCOLL_TRANSPORT",
@@ -382,6 +383,11 @@ def imposed_codec() -> str | None:
     """Returns the codec that PYCOLL_CODEC names, or None. Raises InvalidArgument."""
     codec = variables.choice("PYCOLL_CODEC", IMPOSED_CODECS, {"0": "none", "off": "none"})
     return None if codec == "none" else codec
+
+
+def sync_every() -> int:
+    """Returns PYCOLL_SYNC_EVERY, the steps between the exchanges of DDP's hosts. Raises InvalidArgument."""
+    return variables.count("PYCOLL_SYNC_EVERY", 1)
 
 
 def on_divergence() -> str:

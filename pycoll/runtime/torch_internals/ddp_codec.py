@@ -135,16 +135,24 @@ def install(option: Option, load: Callable[[], Any], watch: UseWatch) -> None:
         route.hook, routes[self] = functools.partial(hook, state), None
         return report_unchanged(self, _OWN_HOOK_REASON)
 
+    kind.__init__, kind._pre_forward = construct_with_buckets, not_compiled(hook_and_forward)
+    kind.register_comm_hook, kind.join_hook = register_comm_hook, join_hook
+    replace_state_broadcast(broadcast, load)
+
+
+def replace_state_broadcast(broadcast: Callable[..., None], load: Callable[[], Any]) -> None:
+    """Replaces `broadcast`, which is dist._broadcast_coalesced, by one that skips what all ranks have already.
+
+    torch uses it for a model's weights and buffers, and nothing else. load: as for install().
+    """
+
     def broadcast_state(process_group: Any, tensors: list[torch.Tensor], buffer_size: int, src: int = 0) -> None:
-        """Replaces dist._broadcast_coalesced, which torch uses for a model's weights and buffers and nothing else."""
         if torch.compiler.is_dynamo_compiling() or not tensors:
             return broadcast(process_group, tensors, buffer_size, src)
         load().broadcast_state(process_group, tensors, lambda some: broadcast(process_group, some, buffer_size, src))
         return None
 
-    kind.__init__, kind._pre_forward = construct_with_buckets, not_compiled(hook_and_forward)
-    kind.register_comm_hook, dist._broadcast_coalesced = register_comm_hook, not_compiled(broadcast_state)
-    kind.join_hook = join_hook
+    dist._broadcast_coalesced = not_compiled(broadcast_state)
 
 
 def _averaged_parameters(model: Any) -> torch.nn.Module:

@@ -1,0 +1,72 @@
+"""Combines the suite's steps with timed ones, into the time to the dense loss at a GPU's pace."""
+
+from typing import Any
+
+from harness.targets import Targets
+
+from .report import Report
+from .runs import BATCH, DENSE, SYNC_EVERY, TORCH_POWERSGD, TORCHFT
+from .tasks import SCALING_TASKS, TASKS, reference_of
+
+COPY_STEPS, ROUND_TRIP = 200, 0.2  # The link carries a float32 model in so many steps, and a round trip takes so many.
+ROUND = 8
+OPTION = f"{SYNC_EVERY}:{ROUND}"
+ALONE, PEER, HOOK, OWN = "one machine", "torchft's DiLoCo", "torch's best hook", f"`--sync-every {ROUND}`"
+NAMES = {"transformer/2": "a transformer from scratch", "transformer/8": "the same", "minilm": "fine-tuning MiniLM"}
+
+
+class Paces:
+    """A time of 1 is what dense training would take if its exchange were free."""
+
+    def __init__(self, timed: list[dict[str, Any]], losses: Report) -> None:
+        self._timed, self._losses = {(each["task"], each["hosts"], each["method"]): each for each in timed}, losses
+        self.tasks = [task for task in NAMES if (task, TASKS[task].ranks, OPTION) in self._timed]
+
+    def step(self, task: str, method: str) -> float:
+        """A step as a multiple of a host's computation."""
+        return float(self._timed[task, TASKS[task].ranks, method]["step"])
+
+    def times(self, task: str) -> dict[str, float]:
+        """The time of each contender that has run, with its best setting."""
+        hosts, found = TASKS[task].ranks, dict[str, list[float]]()
+        # One rank and PowerSGD, which is linear, train alike whatever the number of hosts.
+        for source in dict.fromkeys([task, reference_of(task)]):
+            for method in self._losses.methods_of(source):
+                name, _, number = method.partition(" ")[0].partition(":")
+                steps = 1 + (self._losses.extra_steps(source, method) or 0) / 100
+                if name in (DENSE, BATCH) and " codec=" not in method:
+                    found.setdefault(ALONE, []).append(hosts * steps)
+                elif name == TORCHFT and source == task:
+                    sending = COPY_STEPS / 4 * 2 * (hosts - 1) / hosts / int(number)
+                    found.setdefault(PEER, []).append(max(1, sending) * steps)
+                elif name == TORCH_POWERSGD:
+                    found.setdefault(HOOK, []).append(self.step(task, f"{name}:{number}") * steps)
+                elif method == OPTION and source == task:
+                    found[OWN] = [self.step(task, OPTION) * steps]
+        return {name: min(times) for name, times in found.items()}
+
+    def table(self) -> str:
+        columns = ALONE, PEER, HOOK, OWN
+        rows = [["training", "hosts", *columns], ["---"] * (2 + len(columns))]
+        for task in self.tasks:
+            times = self.times(task)
+            cells = (f"{times[each]:.2f}" if each in times else "not run" for each in columns)
+            rows.append([NAMES[task], str(TASKS[task].ranks), *cells])
+        return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+    def check(self, targets: Targets) -> None:
+        for task in self.tasks:
+            times, hosts = self.times(task), TASKS[task].ranks
+            least = {HOOK: 3, ALONE: 1.5 if hosts == 2 else 3, PEER: 1.3} if task in SCALING_TASKS else {HOOK: 2}
+            for name in [name for name in least if name in times]:
+                targets.check(f"{task}: times as fast as {name}", times[name] / times[OWN], least=least[name])
+            if task not in SCALING_TASKS:
+                targets.check(f"{task}: % above the dense loss", self._losses.loss(task, OPTION), most=2)
+            if hosts > 2:
+                targets.check(f"{task}: computation's % of a step", 100 / self.step(task, OPTION), least=90)
+        few = self._timed.get(("transformer/2", 2, OPTION))
+        for (_, hosts, method), each in self._timed.items():
+            if few and method == OPTION and hosts > 2:
+                targets.check(
+                    f"a host's bytes on {hosts} hosts, over those on 2", each["bytes"] / few["bytes"], most=2.5
+                )
