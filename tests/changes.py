@@ -14,6 +14,7 @@ DEVICE_CODE = ("csrc/*cuda*", "csrc/*device*", "csrc/*stream_mark*", "csrc/kerne
 DEVICE_CODE += ("pycoll/*cuda*", "pycoll/*device*", "pycoll/*nccl*", "pycoll/*staging.py", "pycoll/*/streams.py")
 DEVICE_CODE += ("pycoll/comm/call_streams.py", "pycoll/comm/peer_access.py", "pycoll/comm/symmetric.py")
 ARRAY_USERS = ("pycoll/codec/*", "pycoll/comm/*", "pycoll/optim/*", "pycoll/torch/*", "pycoll/training/*")
+ARRAY_USERS += ("pycoll/local_steps/*",)
 START_UP = ("pycoll/runtime/environment/*", "pycoll/runtime/control/*", "pycoll/*probe.py", "pycoll/comm/world.py")
 SAVED_STATE = ("pycoll/training/gradients/*saved*", "pycoll/training/state/*")
 CODECS = ("pycoll/codec/*", "csrc/codec/*", "csrc/kernels/*")
@@ -58,6 +59,7 @@ SOURCES = {
     "federated": (),
     "gossip": (),
     "jax_tests": ("pycoll/jax/*", "_pycoll_startup/*", "csrc/bind/*jax*"),
+    "local_steps": ("pycoll/optim/local/*",),
     "mapreduce": ("csrc/records/*", "csrc/bind/*records*"),
     "optim": ("pycoll/training/gradients/*", "pycoll/training/state/*", "pycoll/transformers/*"),
     "parameter_server": (),

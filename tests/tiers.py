@@ -6,7 +6,7 @@ import pytest
 from changes import ALL_STAGES, SOURCES
 
 # `make test` runs all unmarked tests of these files, and the quick ones of all others. A gradient takes this path.
-MAIN_PATH = ("torch_backend/*", "torch_internals/*", "gradients/*", "state/*", "codec/*", "comm/*")
+MAIN_PATH = ("torch_backend/*", "local_steps/*", "torch_internals/*", "gradients/*", "state/*", "codec/*", "comm/*")
 # In depth, these run a case of each of their test functions, even of the slow ones.
 CORE = (*MAIN_PATH, "device/*", "optim/*", "messages/*", "probes/*", "test_mpi_*")
 NOT_IN_CI = {"test_transformers.py::test_the_example_fine_tunes_distilgpt2": "It downloads a pretrained model."}

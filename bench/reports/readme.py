@@ -38,7 +38,7 @@ RESULTS, IMAGES = BENCH / "results" / "readme", ROOT / "docs" / "images"
 FINETUNE = "slow_link --model distilbert/distilgpt2 --seeds 0 --timeout 3000 --rates 20mbit 100mbit 1gbit"
 RUNS = {
     "finetune": (
-        f"{FINETUNE} 2500kbit --dense-from 20mbit --sequences 8 --codecs auto auto+delay --powersgd-ranks 1 2 4 16 "
+        f"{FINETUNE} 2500kbit --dense-from 20mbit --sequences 8 --codecs auto --powersgd-ranks 1 2 4 16 "
         "--repeat 100mbit 20mbit 2500kbit"
     ),
     "small-batch": f"{FINETUNE} --gain --steps 9 --codecs auto",
@@ -86,7 +86,7 @@ def break_evens() -> tuple[float, float]:
 
 
 def is_complete(finetuned: dict[str, Any]) -> bool:
-    """Whether the file has the last job: the delay's last turn, or that of the last codec on the slowest link."""
+    """Whether the file has the last job: the last turn of the last codec on the slowest link."""
     settings = finetuned["settings"]
     last = {"method": settings["codecs"][-1], "rate": min(settings["rates"], key=bits)}
     return bool(Results(finetuned["runs"]).find(**last, **{} if settings["gain"] else {"turn": TURNS - 1}))
@@ -120,7 +120,6 @@ def tables() -> dict[tuple[Path, str], str]:
         (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),
         (TRAINING_PAGE, "whole steps"): whole_steps(),
         (TRAINING_PAGE, "many hosts"): scaling.table(stored("many-hosts")),
-        (TRAINING_PAGE, "many hosts with a delay"): scaling.table(stored("many-hosts-delay"), with_bound=False),
         (COLLECTIVES_PAGE, "conditions"): conditions(),
         (COLLECTIVES_PAGE, "sweep"): sweep.table(stored("sweep")["results"]),
         (COLLECTIVES_PAGE, "calls"): calls(),

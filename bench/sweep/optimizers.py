@@ -63,7 +63,6 @@ PERIODIC = "torch's `PeriodicModelAverager`", periodic
 FEATURES = [
     compared("`DistributedOptimizer`", wrapper(), DDP, is_exact=True),
     compared('with `codec="auto"`', wrapper(codec="auto"), DDP, ROUND),
-    compared("with `delay=1`", wrapper(delay=1), DDP, ROUND),
     compared("with error reset", wrapper(error_reset=True), DDP, ROUND),
     compared("`ShardedOptimizer`", wrapped(pycoll.ShardedOptimizer), ("torch's ZeRO", zero), is_exact=True),
     compared("`LocalSGD`", wrapped(pycoll.LocalSGD, sync_every=ROUND), PERIODIC, ROUND),

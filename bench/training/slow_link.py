@@ -5,8 +5,7 @@
 
 With --model, an ordinary DDP script fine-tunes all of a pretrained language model on two emulated hosts, with
 PYCOLL_CODEC=auto or each of --codecs, over plain Gloo, with torch's fp16 and PowerSGD hooks, with torchft's Streaming
-DiLoCo, and on one host alone. The codec auto+delay stands for DistributedOptimizer(codec="auto", delay=1) in place of
-DDP, on the slowest link.
+DiLoCo, and on one host alone.
 A time is a method's steps to the dense loss, interpolated between evaluations, multiplied by its median step on that
 link after a warm-up. An existing --json file is resumed. The exit code is 1 if a peer reaches the dense loss first, or
 one machine from 100 Mbit/s on.

@@ -2,9 +2,9 @@
 
     sudo .venv/bin/python bench/run.py many_hosts --networks 8:20mbit:20ms 4x2:20mbit --methods auto ddp=elias:2 gloo
 
-A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a codec of DistributedOptimizer, the same
-before "+delay" for delay=1 with AdamW, or after "ddp=" for an unchanged DDP script under PYCOLL_CODEC. "gloo" is that
-script without pycoll, and "gloo-powersgd" is Gloo with torch's PowerSGD hook of rank 4.
+A network is HOSTS[xRANKS]:RATE[:DELAY], with the delay one way. A method is a codec of DistributedOptimizer, or the
+same after "ddp=" for an unchanged DDP script under PYCOLL_CODEC. "gloo" is that script without pycoll, and
+"gloo-powersgd" is Gloo with torch's PowerSGD hook of rank 4.
 
 Two cores cannot compute for so many ranks. So each layer sleeps, as a host does beside its GPU, and returns a stored
 random gradient. Lossless compression is off, so that dense bytes are the nominal ones. Everything else is real.
@@ -40,7 +40,6 @@ from pycoll.base.quantities import parse_seconds
 
 PAYLOAD = 1448 / 1514  # of a full Ethernet frame
 GLOO_WARM_UP = 2  # DDP makes its buckets in so many steps. One more is timed.
-DELAY = "+delay"
 POWER_SGD, POWER_SGD_RANK = "gloo-powersgd", 4
 BITS = {"auto": 2, "gloo": 32, "int8": 8.125, "int4": 4.25}  # Other codecs have them in their names.
 
@@ -92,7 +91,7 @@ def measure(network: str, method: str, args: argparse.Namespace) -> dict[str, An
     hosts, each = map(int, [*layout.split("x"), 1][:2])
     places = [host for host in range(hosts) for _ in range(each)]
     found = training.agreed(training.run(places, partial(train, method, len(places), args), 900, rate, *delay))
-    codec = method.removeprefix("ddp=").removesuffix(DELAY)
+    codec = method.removeprefix("ddp=")
     factors = {POWER_SGD: 32 * 2 * POWER_SGD_RANK / args.width}
     per_element = (BITS | factors).get(codec) or float(codec.partition(":")[2])
     nominal = args.layers * args.width * (args.width * per_element / 8 + 4) * 2 * (hosts - 1) / hosts
@@ -119,8 +118,6 @@ def train(method: str, ranks: int, args: argparse.Namespace, rank: int) -> dict[
         model(torch.ones(1)).sum().backward()
         optimizer.step()
         steps.append((time.monotonic() - begin, bytes_sent() - before))
-    if method.endswith(DELAY):
-        optimizer.synchronize()
     dist.barrier() if dist.is_initialized() else pycoll.init().barrier()
     if rank == 0:
         exact = sum(Layer(args.width, 0, other * args.layers).gradients[0] for other in range(ranks)) / -ranks
@@ -132,9 +129,6 @@ def train(method: str, ranks: int, args: argparse.Namespace, rank: int) -> dict[
 
 
 def distribute(method: str, net: nn.Module) -> tuple[nn.Module, Any]:
-    if method.endswith(DELAY):
-        adam, codec = torch.optim.AdamW(net.parameters(), 1e-3, fused=True), method.removesuffix(DELAY)
-        return net, pycoll.DistributedOptimizer(adam, net.named_parameters(), codec=codec, delay=1)
     optimizer = torch.optim.SGD(net.parameters(), 1e-3)
     if method.startswith("ddp="):
         training.start_with(PYCOLL_CODEC=method.removeprefix("ddp="))

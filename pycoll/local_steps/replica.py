@@ -2,36 +2,35 @@
 
 import weakref
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
 
 import torch
 
 from ..optim.buckets import Named
+from ..optim.local.fragment import OuterOptimizer
 from ..optim.local.rounds import Rounds
 from ..optim.local.synchronizer import Synchronizer
-from ..optim.local.update_rule import UpdateRule
+from ..optim.local.update_rule import DECAY_STEPS, UpdateRule
 from ..optim.local_sgd import DECAY, ORTHOGONAL_GAIN, plain_sgd
 from ..optim.shared_model import SharedModel
 from ..runtime.messages.agreement import agreement
+from ..training.gradients.auto.candidates import is_muon
 from ..training.gradients.host_rounds import codec_for, schedule_of
 from .drift import DriftWatch
 from .hosts import CALLER, Hosts
 
+_MUON_GAIN = 1.5  # The mean of Muon's steps is shorter than a dense step too, but orthogonal already.
 
-def rounds_of(sync_every: int, hosts: int) -> Rounds:
-    """Returns SparseLoCo's settings for so many hosts."""
+
+def settings_for(optimizer: torch.optim.Optimizer, sync_every: int, hosts: int) -> tuple[Rounds, OuterOptimizer]:
+    """Returns SparseLoCo's settings and its outer optimizer, for this inner optimizer on so many hosts."""
     fragments, delay = schedule_of(sync_every)
-    return Rounds(
-        sync_every,
-        codec_for(hosts),
-        feedback=True,
-        fragments=fragments,
-        delay=delay,
-        alpha=None,
-        decay=DECAY,
-        orthogonal_gain=ORTHOGONAL_GAIN,
-        keeps_progress=True,
-        limits_step=True,
-    )
+    rounds = Rounds(sync_every, codec_for(hosts), True, fragments, delay, None, keeps_progress=True, limits_step=True)
+    if is_muon(optimizer):
+        decay = DECAY ** min(1, sync_every / DECAY_STEPS)  # Without a gain, it counts for each round.
+        return replace(rounds, decay=decay), partial(torch.optim.SGD, lr=_MUON_GAIN)
+    return replace(rounds, decay=DECAY, orthogonal_gain=ORTHOGONAL_GAIN), plain_sgd
 
 
 class Replica:
@@ -48,10 +47,10 @@ class Replica:
         self._close = weakref.finalize(self, comm.close)
         with agreement(comm, CALLER) as facts:
             facts["the optimizer's parameters"] = ", ".join(name for name, _ in named)
-        rounds = rounds_of(hosts.sync_every, hosts.count)
+        rounds, outer = settings_for(optimizer, hosts.sync_every, hosts.count)
         rule = UpdateRule(rounds, optimizer, hosts.count)
         # DDP keeps the buffers equal, so the SharedModel stays empty.
-        self._synchronizer = Synchronizer(CALLER, comm, optimizer, named, SharedModel(CALLER), rounds, plain_sgd, rule)
+        self._synchronizer = Synchronizer(CALLER, comm, optimizer, named, SharedModel(CALLER), rounds, outer, rule)
         # A host that has skipped a step may have stepped its scheduler less often.
         self._own_options = set(optimizer.defaults)
         self._fragments = self._synchronizer.fragments

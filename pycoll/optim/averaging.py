@@ -64,7 +64,7 @@ class GradientAveraging(Strategy):
         for bucket in self._buckets:
             bucket.check_untouched()
         self._finish_round()
-        match_strides(self._parameters.optimizer)
+        _match_strides(self._parameters.optimizer)
 
     def _finish_round(self) -> None:
         self._builder.before_launching()
@@ -171,7 +171,7 @@ class GradientAveraging(Strategy):
         return self._reducer.store.tensors()
 
 
-def match_strides(optimizer: torch.optim.Optimizer) -> None:
+def _match_strides(optimizer: torch.optim.Optimizer) -> None:
     """Gives each gradient its parameter's strides, in the parameter groups that have fused=True.
 
     Fused kernels ignore strides, and a model may have become channels_last since its buckets were made.

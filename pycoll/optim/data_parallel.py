@@ -105,7 +105,6 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds parameters, as the wrapped optimizer does. Collective: they are compared and broadcast from rank 0."""
-        self._flush()
         if self._buckets.is_started:
             self._average()
         known = len(self.param_groups)
@@ -132,7 +131,6 @@ class DataParallelOptimizer(OptimizerWrapper):
 
     def broadcast(self, tensors: Iterable[torch.Tensor], root: int = 0) -> None:
         """Overwrites tensors with rank `root`'s, for example ``model.buffers()``. Collective."""
-        self._flush()
         broadcast_model(self._comm, tensors, root)
         self._raise_pending_loss()
 
@@ -217,12 +215,7 @@ class DataParallelOptimizer(OptimizerWrapper):
         if self.goes_on:
             await_devices(self._comm)
 
-    def _flush(self) -> None:
-        """Applies a delayed update, if any, so that no background collective is using the communicator."""
-        return
-
     def _barrier(self) -> None:
-        self._flush()
         self._group.repeat(lambda: self._comm.barrier())
 
     def _before_clipping(self, parameters: list[torch.Tensor]) -> None:
@@ -234,12 +227,7 @@ class DataParallelOptimizer(OptimizerWrapper):
 
 def is_averaging(optimizer: object) -> bool:
     """Returns whether this is a DataParallelOptimizer whose collectives for the next step have started."""
-    return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started and not optimizer._hooks.delay
-
-
-def has_spent_gradients(optimizer: object) -> bool:
-    """Returns whether this is a DataParallelOptimizer whose gradients are still those of its last step."""
-    return isinstance(optimizer, DataParallelOptimizer) and optimizer._hooks.are_spent()
+    return isinstance(optimizer, DataParallelOptimizer) and optimizer._buckets.is_started
 
 
 def _release(hooks: GradientHooks, comm: Communicator) -> None:

@@ -3,14 +3,13 @@
 This module has the public interface and checkpointing. The gradient hook, all-reduce and step are in averaging.py.
 """
 
-import weakref
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Literal
 
 import torch
 
-from ..base.arguments import check_flag, check_whole
+from ..base.arguments import check_flag
 from ..codec import Codec
 from ..comm import Communicator, init
 from ..errors import InvalidArgument
@@ -19,7 +18,6 @@ from ..runtime.messages.agreement import agreement
 from ..runtime.torch_internals.dynamo import compiles_callees, not_traced
 from ..training.gradients.argument import compression_of, drop_auto_in_shared_memory, optimizer_codec
 from ..training.gradients.auto.auto_codec import is_auto
-from ..training.gradients.auto.candidates import AVERAGING
 from ..training.gradients.bucket_size import DEFAULT_BYTES
 from ..training.gradients.compression import Compression
 from ..training.gradients.reducer import Reducer
@@ -33,9 +31,6 @@ from .buckets.builder import BucketBuilder
 from .buckets.codec_buckets import CodecBuckets, read_without_codec, state_without_codec
 from .buckets.order import KEY as ORDER
 from .data_parallel import DataParallelOptimizer
-from .delay.background import BackgroundAveraging, CopiedParameters
-from .delay.obstacle import obstacle_to_delay
-from .delay.strategy import DelayedAveraging
 from .error_reset_strategy import ErrorResetStrategy, read_changes
 from .frameworks import TakesKeras
 from .local.error_reset import obstacle
@@ -108,10 +103,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             have the same model. `codec` then compresses these changes; by default it sends 50 times fewer bytes than
             dense gradients on up to four ranks. With ``codec="auto"`` it only allows error reset, which is then used
             while the link is too slow for two bits.
-        delay: 1 hides the averaging behind the next step, at the price of a second optimizer step and some further
-            steps to a given loss (docs/reference/optimizers.md). It is for adaptive optimizers such as AdamW and Muon.
-            The last update is applied when the model is evaluated or saved, and by :meth:`synchronize` and
-            :meth:`close`.
 
     Raises:
         InvalidArgument: an argument is invalid; the message names it.
@@ -129,14 +120,12 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         on_members: Callable[[list[int]], object] | None = None,
         *,
         error_reset: bool = False,
-        delay: int = 0,
     ) -> None:
         caller, comm = type(self).__name__, init() if comm is None else comm
         with agreement(comm, caller) as facts:
             check_flag(caller, "error_reset", error_reset)
             compression, always_resets, reset_codec = optimizer_codec(caller, codec, error_reset=error_reset)
             facts["codec"] = f"{'auto' if is_auto(codec) else compression_of(codec)}{' with error_reset' * error_reset}"
-            facts["delay"] = check_whole(caller, "delay", delay, 0, 1)
             if on_failure != "continue":  # Otherwise ranks of other hosts may join.
                 compression = drop_auto_in_shared_memory(compression, comm)
             self._compression = compression
@@ -145,35 +134,24 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
                 raise InvalidArgument(f"{caller}: error_reset cannot be used, since {cause}")
             if compression and compression.momentum:
                 check_no_momentum(optimizer)
-            if delay and (
-                cause := obstacle_to_delay(optimizer, compression, error_reset=error_reset, continues=self.goes_on)
-            ):
-                raise InvalidArgument(f"{caller}: delay=1 cannot be used, since {cause}")
         super().__init__(comm, Reducer(compression), on_members)
         group, parameters = self._group, self._parameters
-        copies = CopiedParameters(parameters) if delay and comm.size > 1 else None
-        averaged, self._codec = copies or parameters, None
+        self._codec = None
         if compression:
-            self._codec = CodecBuckets(self._reducer, averaged, group.comm, bucket_bytes, continues=self.goes_on)
+            self._codec = CodecBuckets(self._reducer, parameters, group.comm, bucket_bytes, continues=self.goes_on)
         auto = self._reducer.auto
         self._switch: StrategySwitch | None = None
         self._builder: BucketBuilder | None = None
-        self._delay: DelayedAveraging | None = None
         self._strategy: Strategy
         if always_resets and (comm.size > 1 or self.goes_on):  # Ranks may join a single one.
             self._strategy = ErrorResetStrategy(group, parameters, reset_codec)
         else:
-            self._builder = BucketBuilder(group, averaged, self._buckets, self._bucket_bytes, self._codec)
-            if copies:
-                background = BackgroundAveraging(group, copies, self._buckets, self._builder)
-                self._strategy = self._delay = DelayedAveraging(group, parameters, background, self._hooks)
-                weakref.finalize(self, self._delay.close).atexit = False
-            else:
-                self._strategy = GradientAveraging(group, parameters, self._buckets, self._builder)
+            self._builder = BucketBuilder(group, parameters, self._buckets, self._bucket_bytes, self._codec)
+            self._strategy = GradientAveraging(group, parameters, self._buckets, self._builder)
             if auto:
                 self._switch = StrategySwitch(auto, group, parameters, self._strategy, self._buckets)
         self._start()
-        self._choose_first(background.describe if copies else lambda work: work)
+        self._choose_first(lambda work: work)
         if self._builder:
             self._builder.after_choice()
         if compression and not auto:
@@ -197,8 +175,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         if self._group.recovery:
             self._group.recovery.note_gradient()
-        if not self._delay:  # A delay sends gradients only when a GradScaler has unscaled them.
-            self._reducer.note_gradient()
+        self._reducer.note_gradient()
         self._strategy.on_gradient(parameter)
 
     @compiles_callees
@@ -207,8 +184,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
         Args:
             closure: evaluates the model again and returns the loss. The loss is averaged over ranks as well, so that
-                line searches (LBFGS) make the same decisions on all ranks. With error reset or a delay it is
-                this rank's own.
+                line searches (LBFGS) make the same decisions on all ranks. With error reset it is this rank's own.
 
         Returns:
             What the wrapped optimizer returns: the (averaged) loss of the closure, or None.
@@ -223,7 +199,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
     @not_traced
     def _end_step(self) -> None:
-        if self._switch and not self._delay:  # A delay lets "auto" choose between two of its exchanges.
+        if self._switch:
             self._strategy = self._switch.adapt(self.optimizer)
         self._strategy.end_step()
         self._hooks.note_step()
@@ -240,8 +216,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
             model.head.weight.grad.mul_(0.1)
             optimizer.step()  # does not average again
 
-        With error reset it does nothing, since each rank steps with its own gradients. With a delay, this step is
-        then not delayed; right after ``step()``, it only applies that step's update.
+        With error reset it does nothing, since each rank steps with its own gradients.
         """
         self._strategy.synchronize()
 
@@ -252,7 +227,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
         Returns:
             The norm before clipping: a scalar tensor. It is the same on every rank. With error reset each rank clips
-            its own gradients, and this is the mean of their norms. With a delay it is that of the step before.
+            its own gradients, and this is the mean of their norms.
         """
         clip = partial(super().clip_grad_norm_, max_norm, norm_type, error_if_nonfinite)
         return self._strategy.clip(clip, error_if_nonfinite=error_if_nonfinite)
@@ -262,9 +237,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
 
     def _is_synchronized(self) -> bool:
         return self._strategy.is_synchronized()
-
-    def _flush(self) -> None:
-        self._strategy.flush()
 
     def _average(self) -> None:
         (self._switch.averaging if self._switch else self._strategy).synchronize()
@@ -303,16 +275,11 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         residuals are loaded by the rank that saved them; the others warn (RuntimeWarning) that theirs are lost.
         """
         comm, states = self._comm, states_of(state_dict)
-        if self._delay:
-            self._delay.cancel()
         residuals = self._codec.read(comm, states) if self._codec else read_without_codec(comm, states)
         entries = [entries_of(state, comm.rank).part("pycoll") for state in states if "pycoll" in state]
         choice = self._switch.read(entries) if self._switch else None
-        if choice and choice.error_reset and self._delay:
-            choice = AVERAGING[-1]
         resets = choice.error_reset if choice else self._has_own_state
         changes = read_changes(comm, self._parameters.trained, entries, is_wanted=resets)
-        delayed = self._delay.read(entries) if self._delay else []
         order = None
         if self._builder and (entry := unpack_optional(states[0], ORDER)) is not None:
             order = self._builder.order.read(entries_of(states[0], comm.rank).within(ORDER, entry))
@@ -320,7 +287,7 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         self.optimizer.load_state_dict(own if changes and "state" in own else states[0])
         if self._switch and choice:
             self._strategy = self._switch.resume(choice)
-        self._strategy.load(changes or delayed)
+        self._strategy.load(changes)
         if self._codec:
             self._codec.load(comm, residuals)
         if self._builder and order:
@@ -359,7 +326,6 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         return self._strategy.has_own_state
 
     def _state(self, *, is_common: bool) -> dict[str, Any]:
-        self._flush()
         comm, codec = self._comm, self._codec
         own = {"auto": self._switch.auto.state_dict()} if self._switch else {}
         own |= self._strategy.state_dict(is_common=is_common)
@@ -409,8 +375,8 @@ class DistributedOptimizer(DataParallelOptimizer, TakesKeras):
         return self._codec.add_stats(super().stats()) if self._codec else super().stats()
 
     def close(self) -> None:
-        """Applies a delayed update, removes the hooks and closes the gradients' communicator; the wrapped optimizer
-        stays usable. Dropping the last reference does the same."""
+        """Removes the hooks and closes the gradients' communicator; the wrapped optimizer stays usable. Dropping the
+        last reference does the same."""
         try:
             self._strategy.close()
         finally:

@@ -12,7 +12,7 @@ Closure = Callable[[], Any]
 
 
 class Strategy(ABC):
-    """A training method: gradient averaging, delayed averaging, or error reset. All ranks always use the same one."""
+    """A training method: gradient averaging or error reset. All ranks always use the same one."""
 
     has_own_state = False
     """Whether the wrapped optimizer's state differs between ranks."""
@@ -67,10 +67,6 @@ class Strategy(ABC):
     @abstractmethod
     def residuals(self) -> list[torch.Tensor]:
         """Returns this rank's residuals: the gradients or parameter changes that it has not sent yet (not copies)."""
-
-    def flush(self) -> None:
-        """Applies a delayed update, if any, so that no background collective is running. Not collective."""
-        return
 
     def state_dict(self, *, is_common: bool) -> dict[str, Any]:
         """Returns the strategy's part of a checkpoint's "pycoll" entry. is_common: only what is equal on all ranks."""

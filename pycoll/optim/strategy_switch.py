@@ -67,7 +67,7 @@ class StrategySwitch:
         def describe(work: Workload) -> Workload:
             if auto.allows_error_reset and not obstacle(optimizer, self._parameters.trained):
                 work = work._replace(senders=senders_of(group.comm), allows_error_reset=True)
-            return work._replace(may_delay=work.may_delay and not (auto.allows_error_reset or group.recovery))
+            return work
 
         self._buckets.reducer.adapt(describe, group.repeat)
         if (choice := auto.choice) == before:

@@ -19,7 +19,6 @@ from training.suite.tasks import SCALED
 
 from pycoll.cli.advise import evidence
 from pycoll.training.gradients.auto.candidates import (
-    DELAY_STEPS,
     EXTRA_STEPS,
     FACTORED,
     FINE_TUNING_EXTRA_STEPS,
@@ -65,13 +64,11 @@ def test_auto_counts_the_further_steps_that_were_measured():
         assert max(round(report.extra_steps("muon", f"dense codec={codec}")), 0) / 100 == MUON_EXTRA_STEPS[codec]
 
 
-def test_auto_counts_factors_and_the_delay_as_was_measured():
+def test_auto_counts_factors_as_was_measured():
     report = Report(json.loads((BENCH / "results/few-bits.json").read_text())["runs"])
     for codec in list(FACTORED)[1:]:
         found = [round(report.extra_steps(task, f"dense codec={codec}")) / 100 for task in ("transformer/2", "minilm")]
         assert found == [FACTORED[codec], FINE_TUNING_EXTRA_STEPS[codec]]
-    longer = Report(json.loads((BENCH / "results/delay-longer.json").read_text())["runs"])
-    assert [round(longer.extra_steps(f"transformer/{hosts}", "delay")) / 100 for hosts in (2, 8)] == [DELAY_STEPS] * 2
 
 
 def test_auto_counts_the_hosts_as_was_measured():

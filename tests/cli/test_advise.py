@@ -183,7 +183,7 @@ def test_a_stronger_codec_must_save_more_than_its_further_steps(compute, wanted)
 
 
 @pytest.mark.parametrize(
-    ("side", "seconds", "compute", "wanted", "delays"),
+    ("side", "seconds", "compute", "wanted", "is_local"),
     [
         (1024, 1e-8, 0, "lowrank:0.5", False),
         (1024, 1e-8, 0.1, "lowrank:0.5", True),
@@ -191,14 +191,14 @@ def test_a_stronger_codec_must_save_more_than_its_further_steps(compute, wanted)
         (512, 1e-8, 0, "elias:2", False),  # Factors do not suit so small a model.
     ],
 )
-def test_low_rank_and_a_delay_are_recommended_where_they_pay(side, seconds, compute, wanted, delays):
+def test_low_rank_and_local_steps_are_recommended_where_they_pay(side, seconds, compute, wanted, is_local):
     codecs = {name: pycoll.codec.parse(name) for name in ("elias:2", "lowrank:0.5")}
     speeds = dict(zip(codecs.values(), (Speed(1e-9, bytes=0.25), Speed(seconds)), strict=True))
     training = report.Training([Bucket(((side, side),))], codecs, [], speeds, 1e-10, compute, evidence.LANGUAGE_MODEL)
     *_, two_bits, low_rank = rows = report.rows_of(training, SLOW)
     assert low_rank.bytes == pytest.approx(two_bits.bytes / 4, rel=0.05)
     said = report.recommendation(training, rows, SLOW)
-    assert said.startswith(f"Use {wanted}") and ("delay=1" in said) == delays
+    assert said.startswith(f"Use {wanted}") and ("--sync-every 8" in said) == is_local
 
 
 def test_local_methods_share_a_round_among_steps_and_hide_it_behind_their_delay():

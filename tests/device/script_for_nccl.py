@@ -147,9 +147,9 @@ def network():
     return nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
 
 
-def trained(model, device):
+def trained(model, device, steps=2):
     optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=False)
-    for _ in range(2):
+    for _ in range(steps):
         optimizer.zero_grad()
         model(torch.arange(128.0).view(2, 64).add(dist.get_rank()).sin().to(device)).square().mean().backward()
         optimizer.step()
@@ -248,6 +248,27 @@ def a_step_on_a_distant_link():
 
     with tempfile.TemporaryDirectory() as folder:
         on_hosts((0, 1, 2, 3), body, PYCOLL_LINK="20Mbit/s,150ms")
+
+
+def local_steps():
+    """Two hosts of two GPUs end with one model, which is that of CPUs but for the rounding of its matrix products."""
+
+    def body(rank):
+        stand_in_for_nccl()
+        results = []
+        torch.cuda.set_device(gpu := torch.device("cuda", rank))
+        for backend, device in ("gloo", torch.device("cpu")), ("nccl", gpu):
+            dist.init_process_group(backend, store=dist.FileStore(f"{folder}/{backend}"), rank=rank, world_size=4)
+            weights = trained(nn.parallel.DistributedDataParallel(network().to(device)), device, steps=7)
+            dist.all_gather_object(every := [None] * 4, own := [each.detach().cpu() for each in weights])
+            torch.testing.assert_close(every, [own] * 4, atol=0, rtol=0)
+            results.append(own)
+            dist.destroy_process_group()
+        assert not any(map(torch.equal, results[0], network().parameters(), strict=True))
+        torch.testing.assert_close(*results, atol=1e-5, rtol=0)
+
+    with tempfile.TemporaryDirectory() as folder:
+        on_hosts((0, 0, 1, 1), body)
 
 
 if __name__ == "__main__":

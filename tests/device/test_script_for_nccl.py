@@ -27,7 +27,15 @@ LIGHTNING = [pytest.mark.campaign, pytest.mark.skipif(not find_spec("lightning")
     "cases", [pytest.param(CASES, id="torch"), pytest.param(["lightning"], marks=LIGHTNING, id="lightning")]
 )
 def test_it_is_encrypted_and_has_the_results_of_cpus(cases):
-    env = os.environ | on_device(seed=1, torch=1, devices=4) | {"PYCOLL_CODEC": "int8", "OMP_NUM_THREADS": "1"}
+    check(cases, PYCOLL_CODEC="int8")
+
+
+def test_local_steps_have_the_results_of_cpus():
+    check(["local_steps"], PYCOLL_SYNC_EVERY="2")
+
+
+def check(cases, **option):
+    env = os.environ | on_device(seed=1, torch=1, devices=4) | option | {"OMP_NUM_THREADS": "1"}
     env |= {"PYCOLL_SECRET": "of-the-tests-alone", "PYCOLL_INTERFACE": "eth0"}
     env["PYTHONPATH"] += os.pathsep + str(Path(__file__).parents[2] / "tools" / "hosts")
     done = check_command([sys.executable, Path(__file__).with_name("script_for_nccl.py"), *cases], 600, env=env)

@@ -11,9 +11,8 @@ from support.local_steps import flat, loss_of, network, run  # noqa: E402
 from support.namespaces import missing  # noqa: E402
 from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
-from pycoll.local_steps.replica import rounds_of  # noqa: E402
+from pycoll.local_steps.replica import settings_for  # noqa: E402
 from pycoll.optim.local.optimizer import LocalOptimizer  # noqa: E402
-from pycoll.optim.local_sgd import plain_sgd  # noqa: E402
 
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 STEPS = 14
@@ -21,6 +20,10 @@ OPTIMIZERS = {
     "adamw": lambda net: [torch.optim.AdamW(net.parameters(), 0.01)],
     "fused": lambda net: [torch.optim.AdamW(net.parameters(), 0.01, fused=True)],
     "sgd": lambda net: [torch.optim.SGD(net.parameters(), 0.05, 0.9)],
+    "muon": lambda net: [
+        torch.optim.Muon([net[0].weight, net[3].weight], 0.01),
+        torch.optim.AdamW([net[0].bias, net[3].bias], 0.01),
+    ],
     "two": lambda net: [torch.optim.Adam(net[0].parameters(), 0.01), torch.optim.SGD(net[1:].parameters(), 0.05)],
 }
 
@@ -87,7 +90,7 @@ def weights_after_steps(script, rank, wrap):
 def test_they_equal_the_optimizers_own_run(hosts, every, seeds):
     def body(rank):
         def wrap(optimizer):
-            return LocalOptimizer(optimizer, None, None, rounds_of(every, hosts), plain_sgd, "raise", None)
+            return LocalOptimizer(optimizer, None, None, *settings_for(optimizer, every, hosts), "raise", None)
 
         for script in map(draw, seeds):
             got, wanted = (weights_after_steps(script, rank, each) for each in (None, wrap))

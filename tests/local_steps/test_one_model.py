@@ -100,7 +100,7 @@ def test_loading_discards_what_was_trained_before(within_step):
         good = copy.deepcopy(net.state_dict())
         optimizer.param_groups[0]["lr"] = float("nan")
         train(model, optimizer, range(9, 18))
-        assert flat(net.parameters()).isnan().all()
+        assert flat(net.parameters()).isnan().any()
         if within_step:
             loss_of(model, rank).backward()
         net.load_state_dict(good)

@@ -5,6 +5,7 @@ import math
 import re
 import sys
 import threading
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -33,6 +34,37 @@ def walk(rank, model, optimizer, steps):
         for parameter, gradient in zip(model, gradients(rank, step), strict=True):
             parameter.grad = gradient
         optimizer.step()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("kind", [pycoll.LocalSGD, partial(pycoll.DiLoCo, fragments=2, delay=1), pycoll.SparseLoCo])
+def test_close_ends_the_round(kind):
+    def run(comm, *, synchronizes):
+        model = model_of(comm.rank)
+        optimizer = kind(torch.optim.SGD(model, 0.1), comm=comm, sync_every=4)
+        walk(comm.rank, model, optimizer, range(6))
+        if synchronizes:
+            optimizer.synchronize()
+        optimizer.close()
+        optimizer.close()
+        return torch.nn.utils.parameters_to_vector(model).detach()
+
+    wanted, *others = (end for each in (True, False) for end in loopback.run(2, partial(run, synchronizes=each)))
+    assert all(torch.equal(each, wanted) for each in others)
+
+
+def test_close_waits_for_no_rank_while_an_exception_is_handled():
+    def run(comm):
+        model = model_of(comm.rank)
+        optimizer = pycoll.LocalSGD(torch.optim.SGD(model, 0.1), comm=comm)
+        walk(comm.rank, model, optimizer, range(2))
+        for turn in range(2):
+            if turn == comm.rank:
+                with pytest.raises(ZeroDivisionError), closing(optimizer):
+                    raise ZeroDivisionError
+            comm.barrier()
+
+    loopback.run(2, run)
 
 
 def reference(ranks, steps, every, delay, alpha, begins):

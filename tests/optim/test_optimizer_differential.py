@@ -18,11 +18,6 @@ def test_scripts_equal_one_process_or_are_refused(seeds):
     assert len({draw(each.seed).wrapper for each in outcomes if not each.refusal}) == 4
 
 
-def test_scripts_with_a_delay_equal_one_process_that_takes_trial_steps():
-    outcomes = list(try_scripts([seed for seed in range(0, 120, 4) if "delay" in draw(seed).arguments]))
-    assert not [each for each in outcomes if each.faults] and sum(not each.refusal for each in outcomes) >= 5
-
-
 @pytest.mark.parametrize("name", ["head.bias", "layers.0.mean", "layers.1.norm.running_var"])
 @pytest.mark.parametrize("error", [0.002, torch.nan])
 def test_the_comparison_finds_planted_faults(name, error):

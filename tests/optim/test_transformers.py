@@ -35,7 +35,6 @@ RUNS = {
     "PowerSGD": ({"codec": "powersgd:2"}, {"bf16": True, "activation_checkpointing": True}),
     "top-k with LoRA": ({"codec": pycoll.Compression(pycoll.TopK(0.1), dense_below=0)}, {"lora": True}),
     "error reset": ({"error_reset": True, "codec": "tiles:0.1"}, {"activation_checkpointing": True}),
-    "delay": ({"delay": 1, "codec": "int8"}, {"activation_checkpointing": True}),
     "Sharded": ({"optimizer": pycoll.ShardedOptimizer, "shard_gradients": True}, {}),
     "DiLoCo": ({"optimizer": pycoll.DiLoCo, **STREAMING}, {}),
     "SparseLoCo": ({"optimizer": pycoll.SparseLoCo, "sync_every": 2}, {}),

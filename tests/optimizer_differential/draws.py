@@ -55,21 +55,13 @@ def draw(seed):
     script.ranks = [RANKS if script.has_dedicated_server else dice.randint(2, RANKS)] * 2
     if script.resume not in (None, "own state"):
         script.ranks[1] = dice.randint(2, RANKS)
-    if wrapper == "DistributedOptimizer" and dice.random() < (0.1 if _cannot_delay(script) else 0.6):
-        script.arguments["delay"] = 1
     return script
-
-
-def _cannot_delay(script):
-    return script.optimizer in ("SGD", "Nesterov") or "on_failure" in script.arguments
 
 
 def refusals(script):
     """Yields words of each error that the manual announces for this script."""
     wrapper, arguments, fates = script.wrapper, script.arguments, {fate for _, fate, _ in script.layers}
     is_divided = wrapper == "ShardedOptimizer" or (wrapper == "PSOptimizer" and "servers" not in arguments)
-    if "delay" in arguments and _cannot_delay(script):
-        yield "delay=1 cannot be used"
     if script.optimizer == "Coupled" and is_divided:
         yield "steps a parameter depending on the others"
     if arguments.get("split") == "elements" and script.optimizer in ("Adafactor", "Muon", "Layerwise"):

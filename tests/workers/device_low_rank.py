@@ -161,24 +161,6 @@ def auto_has_a_residual_on_the_gpu_only_while_it_compresses():
 
 
 @case
-def a_delay_gives_the_weights_that_it_gives_on_the_cpu():
-    ends = []
-    for device in "cpu", "cuda":
-        torch.manual_seed(0)
-        net = torch.nn.Sequential(*(torch.nn.Linear(48, 48) for _ in range(2))).to(device)
-        inner = torch.optim.AdamW(net.parameters(), 0.01, eps=1e-2, foreach=False)
-        optimizer = pycoll.DistributedOptimizer(inner, net.named_parameters(), codec="fp16", delay=1)
-        for step in range(5):
-            optimizer.zero_grad()
-            net(torch.from_numpy(numbers(10 * step + comm.rank, 4, 48)).to(device)).square().mean().backward()
-            optimizer.clip_grad_norm_(0.1)
-            optimizer.step()
-        optimizer.close()
-        ends.append(torch.cat([each.detach().cpu().flatten() for each in net.parameters()]))
-    torch.testing.assert_close(*ends, rtol=0, atol=1e-4)
-
-
-@case
 def the_probe_counts_the_time_of_the_gpu_and_of_its_host():
     codecs = {"none": None, "int8": pycoll.Int8()}
     link = auto_codec.probe(comm, auto_codec.Workload([20_000] * 3, torch.zeros(1).cuda()), codecs, None, 0)

@@ -169,14 +169,6 @@ def a_round_of_sparseloco_takes_no_more_operations_for_more_layers():
 
 
 @case
-def a_delayed_step_waits_only_to_look_for_edits_and_at_the_clipped_norm():
-    """The edits are those before the forward pass, and between it and the backward pass."""
-    training = Training(partial(pycoll.DistributedOptimizer, delay=1), inner=torch.optim.AdamW).run(4)
-    assert len(waits := training.waits()) <= 3, waits
-    training.finish()
-
-
-@case
 def a_step_with_lowrank_does_not_wait():
     """The 34 steps include a replica check."""
     for is_pruned in False, True:

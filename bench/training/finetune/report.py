@@ -8,9 +8,9 @@ from typing import NoReturn
 from harness.hosts import bits
 from harness.targets import Targets
 
-from .results import AUTO, DELAY, DENSE, DILOCO, Results, is_alone, is_codec, is_hook, name_of, rate_name
+from .results import AUTO, DENSE, DILOCO, Results, is_alone, is_codec, is_hook, name_of, rate_name
 
-COLOURS = {DENSE: "tab:gray", DELAY: "tab:green", DILOCO: "tab:red"}
+COLOURS = {DENSE: "tab:gray", DILOCO: "tab:red"}
 
 
 def colour_of(method: str) -> str:
@@ -34,12 +34,12 @@ def plot(links: Mapping[str, Results], path: Path) -> None:
         seed = results.seeds[0]
         axes.axhline(results.dense_loss(seed), color="black", linewidth=0.8, linestyle=":", label="uncompressed loss")
         ends = []
-        for method in results.contenders(rate) + [DELAY] * (DELAY in results.methods_at(rate)):
+        for method in results.contenders(rate):
             course, colour = results.course(method, rate, seed), colour_of(method)
             is_reached = math.isfinite(course.seconds)
             label = name_of(method).strip("`") + (f": {course.seconds:,.0f} s" if is_reached else ": not reached")
             curve = [(step * course.pace, loss) for step, loss in course.losses]
-            width = 2.4 if is_codec(method) or method == DELAY else 1.2
+            width = 2.4 if is_codec(method) else 1.2
             axes.plot(*zip(*curve, strict=True), color=colour, linewidth=width, label=label)
             ends.append(curve[-1][0])
             if is_reached:

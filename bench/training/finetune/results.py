@@ -23,12 +23,12 @@ from harness.hosts import bits
 SCHEMA = "pycoll-finetune/2"
 DENSE, FP16, POWER_SGD, AUTO = "gloo", "fp16", "powersgd", "auto"
 ALONE, GLOBAL_BATCH = "alone", "alone-global"
-VIEWS, WRAPPER, DELAY = "views", "wrapper", "auto+delay"
+VIEWS, WRAPPER = "views", "wrapper"
 DILOCO_ROUND = 20  # In so many steps it averages each weight once.
 DILOCO = f"diloco:{DILOCO_ROUND}"
 NAMES = {DENSE: "Gloo", FP16: "fp16 hook", ALONE: "one machine", GLOBAL_BATCH: "one machine, global batch"}
 NAMES |= {VIEWS: "`--codec auto` with bucket views", WRAPPER: '`DistributedOptimizer` with `"auto"`'}
-NAMES |= {DELAY: '`codec="auto", delay=1`', DILOCO: "torchft's Streaming DiLoCo"}
+NAMES |= {DILOCO: "torchft's Streaming DiLoCo"}
 SAME_LOSS = 5e-4  # relative. For distilgpt2, that is half of what the last step to the dense loss gains.
 CLOSE = 1.15  # A hook within this factor of the fastest may have lost to the machine's drift.
 Run = dict[str, Any]
@@ -139,7 +139,7 @@ class Results:
         The global batch on one machine is dense training. The fp16 hook gets that curve too, which favours the hook.
         """
         runs = self.find(method=DENSE if method in (FP16, GLOBAL_BATCH) else method, seed=seed)
-        if method in (AUTO, DELAY):
+        if method == AUTO:
             own = self.find(method=method, rate=rate, seed=seed)
             runs = own + [run for run in runs if any(choices_of(run) == choices_of(each) for each in own)]
         return next((run["losses"] for run in runs if run["losses"]), [])

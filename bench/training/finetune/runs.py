@@ -17,7 +17,6 @@ from harness.hosts import Hosts, Result, as_ranks, bits, output_of, run_on_each
 from .results import (
     ALONE,
     AUTO,
-    DELAY,
     DENSE,
     DILOCO,
     DILOCO_ROUND,
@@ -53,7 +52,7 @@ MODEL_FILES = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "mo
 
 
 def warm_up_of(method: str) -> int:
-    return WARM_UP_OF_AUTO if method in (AUTO, VIEWS, WRAPPER, DELAY) else WARM_UP
+    return WARM_UP_OF_AUTO if method in (AUTO, VIEWS, WRAPPER) else WARM_UP
 
 
 def slower_links(method: str, rates: list[str]) -> list[str]:
@@ -74,8 +73,6 @@ def runs_of(printed: dict[str, Any], method: str, rates: list[str], seed: int) -
     runs = []
     for rate in rates:
         steps = [first + at for at, link in enumerate(links) if link == rate]
-        if method == DELAY:  # An evaluation does the part of the next step that waits for the mean and applies it.
-            steps = [step for step in steps if step not in dict(printed["losses"])]
         if method == DILOCO:  # Its first round ends transfers that began on the link before.
             steps = steps[DILOCO_ROUND : len(steps) - len(steps) % DILOCO_ROUND]
         run = {"method": method, "rate": rate, "seed": seed, **printed}
@@ -130,8 +127,7 @@ class Measurement:
             self._alone(seed)
             for codec in args.codecs or [AUTO]:
                 # The choice of "auto" depends on the link, so each rate has a job of its own.
-                jobs = {AUTO: [[rate] for rate in self._rates], DELAY: [self._rates[-1:]]}
-                for rates in jobs.get(codec, [self._rates]):
+                for rates in [[rate] for rate in self._rates] if codec == AUTO else [self._rates]:
                     self._train(codec, rates, seed)
             self._job(FP16, self._dense_rates, seed, ["--steps", str(short_run(FP16, self._dense_rates))])
             for rank in args.powersgd_ranks:
@@ -148,7 +144,6 @@ class Measurement:
         jobs = [(ALONE, "none")]
         for rate in self._args.repeat:
             methods = [*first.close_hooks(rate), first.contenders(rate)[-1]]
-            methods += [DELAY] * (DELAY in first.methods_at(rate))
             jobs += [(method, rate) for method in methods]
         for turn, (method, rate) in itertools.product(range(1, TURNS), jobs):
             if not self.results.find(method=method, rate=rate, turn=turn):
@@ -168,7 +163,7 @@ class Measurement:
     def _train(self, method: str, rates: list[str], seed: int) -> None:
         """Until the dense loss, unless a short run agrees with a stored curve."""
         # "auto" is unlikely to choose as it did on another link.
-        alike = {"rate": rates[0]} if method in (AUTO, DELAY) else {}
+        alike = {"rate": rates[0]} if method == AUTO else {}
         has_curve = self._stored and self._stored.find(method=method, seed=seed, **alike)
         if (
             self._stored
@@ -208,7 +203,7 @@ class Measurement:
 
     def _run(self, method: str, rates: list[str], seed: int, options: list[str]) -> list[Run]:
         """One job times every rate: its link changes between steps, which leaves its losses as they are."""
-        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DELAY, DILOCO) else []
+        hook = ["--hook", method] if is_hook(method) or method in (VIEWS, WRAPPER, DILOCO) else []
         first = max(rates[0], HOOK_WARM_UP_RATE, key=bits) if is_hook(method) else rates[0]
         with Hosts(2, first) as hosts:
             links = itertools.pairwise([first, *slower_links(method, rates), rates[0]])
@@ -249,7 +244,7 @@ class Measurement:
         variables = {"GLOO_SOCKET_IFNAME": "eth0", "OMP_NUM_THREADS": "1", "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
         if is_codec(method) or method == VIEWS:
             variables["PYCOLL_CODEC"] = AUTO if method == VIEWS else method
-        elif method not in (WRAPPER, DELAY):
+        elif method != WRAPPER:
             variables |= KEEP_GLOO
         ends = run_on_each(hosts, commands, self._args.timeout, variables)
         output_of(f"fine-tuning with {method}", ends)

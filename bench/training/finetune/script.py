@@ -23,8 +23,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 CONTEXT, SEQUENCES, HELD_OUT, LEARNING_RATE = 128, 2, 16, 5e-5
 EVALUATE_EVERY = 4
-WRAPPERS: dict[str, dict[str, Any]] = {"wrapper": {}, "auto+delay": {"delay": 1}}
-DILOCO = "diloco"
+WRAPPER, DILOCO = "wrapper", "diloco"
 
 
 def sequences(args: argparse.Namespace) -> tuple[torch.Tensor, torch.Tensor]:
@@ -81,13 +80,13 @@ def train(args: argparse.Namespace) -> dict[str, Any]:
         raise SystemExit(f"wanted {wanted} sequences of {CONTEXT} tokens to train on, but {args.text} has {len(rows)}")
     net = transformers.AutoModelForCausalLM.from_pretrained(args.model).float().train()
     name, _, sync_every = args.hook.partition(":")
-    model = distributed(net, args.hook) if size > 1 and name not in (*WRAPPERS, DILOCO) else net
+    model = distributed(net, args.hook) if size > 1 and name not in (WRAPPER, DILOCO) else net
     optimizer: Any = torch.optim.AdamW(model.parameters(), LEARNING_RATE, fused=True)
     stack = contextlib.ExitStack()
-    if args.hook in WRAPPERS:
+    if args.hook == WRAPPER:
         import pycoll
 
-        optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto", **WRAPPERS[args.hook])
+        optimizer = pycoll.DistributedOptimizer(optimizer, net.named_parameters(), codec="auto")
         stack.callback(optimizer.close)
     elif name == DILOCO:
         from streaming_diloco import streaming_diloco
@@ -128,7 +127,7 @@ def main() -> None:
     add(
         "--hook",
         default="",
-        help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; "wrapper"; "auto+delay"; "diloco:STEPS"',
+        help='torch\'s hook "fp16" or "powersgd:RANK"; "views" of buckets; "wrapper"; "diloco:STEPS"',
     )
     add("--sequences", type=int, default=SEQUENCES, help="of each rank in a step")
     add("--seed", type=int, default=0)

@@ -8,15 +8,16 @@ from typing import NamedTuple
 
 from ...codec import Codec, TopK, parse
 from ...training.gradients.auto.candidates import (
-    DELAY_STEPS,
     EXTRA_STEPS,
     FACTORED,
     NONE,
     WORTHWHILE,
+    advice_for_local_steps,
     best_of,
-    delay_gain,
+    cost_of,
     extra_steps_on,
     factors_suit,
+    local_gain,
 )
 from ..table import table
 from .cost import Bucket, Cost, Group, Speed, compressed, crossing, dense, exposed, in_small_buckets, is_replayed, total
@@ -205,12 +206,12 @@ def recommendation(training: Training, rows: Sequence[Row], group: Group, local:
             lines.append(f"{row.name} takes {duration(row.exposed)}, but replaces the optimizer; see --methods.")
     if any(codec.is_sparse for codec in codecs.values()):
         lines.append("Top-k of raw gradients raises the loss or diverges, so it needs error_reset=True.")
-    gain = delay_gain(training.step(best), compute, best.seconds, DELAY_STEPS)
-    if best is in_step and not group.memory and gain:
-        lines.append(
-            f"DistributedOptimizer(..., delay=1) averages during the next step, and should reach a loss {gain:.1f} "
-            "times as fast, with an adaptive optimizer such as AdamW (docs/reference/optimizers.md)."
-        )
+    if best is in_step and compute and not group.memory and benchmark.optimizer != "SGD":
+        name = CANDIDATES.get(codecs[best.name], NONE) if best is not plain else NONE
+        cost = cost_of(name, training.step(best), _extra_steps_by_codec(group))
+        bit_seconds = sum(bucket.count for bucket in training.buckets) / 8 / (group.link.spread * group.per_node)
+        if gain := local_gain(cost, compute, bit_seconds):
+            lines.append(f"But {advice_for_local_steps(gain)}.")
     others = [*(row for row in rows[2:] if row not in _auto_candidate_rows(training, rows).values()), *paying]
     if faster := [row for row in others if row.exposed < best.exposed and not keeps_quality(row.price)]:
         prices = "; ".join(f"{row.name} {benchmark.words_for(row.price)}" for row in faster)

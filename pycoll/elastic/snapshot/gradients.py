@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from ...errors import InvalidArgument
-from ...optim.data_parallel import has_spent_gradients, is_averaging
+from ...optim.data_parallel import is_averaging
 from ...runtime.torch_internals.fsdp import holds_back_gradients
 from ..state_tree import parameters_of
 
@@ -41,7 +41,6 @@ class PendingGradients:
             raise InvalidArgument("Snapshot: fully_shard holds back accumulated gradients; call save() after step()")
         gradients = self._gradients()
         same = all(self._is_unchanged_since_step(i, gradient) for i, gradient in gradients.items())
-        same = same or has_spent_gradients(self._optimizer)  # A delayed update steps with other gradients than these.
         # zero_grad(set_to_none=False) changes them too.
         return {} if same or not any(g.is_sparse or _local_shard(g).any() for g in gradients.values()) else gradients
 

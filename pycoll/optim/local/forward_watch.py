@@ -24,7 +24,7 @@ class ForwardWatch:
         self._parameters_without_module: dict[int, torch.Tensor] = {}  # Their modules have not been found yet.
         self._searched_modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
         self._modules: weakref.WeakValueDictionary[int, torch.nn.Module] = weakref.WeakValueDictionary()
-        self._search_hook, self._module_hook = as_hook(self._search), as_hook(self._on_pre_forward)
+        self._search_hook, self._module_hook = _as_hook(self._search), _as_hook(self._on_pre_forward)
         self._is_armed = self._has_missed_forward = self._saw_eval_mode = self._trains_in_eval_mode = False
         self.is_blind = False  # The last step called no module, or only inside a compiled function.
         weakref.finalize(self, remove_hook, GLOBAL_HOOKS, self._search_hook)
@@ -121,7 +121,7 @@ class ForwardWatch:
         return any(parameter.requires_grad and id(parameter) in self._parameters for parameter in module.parameters())
 
 
-def as_hook(method: Callable[..., None]) -> Callable[..., None]:
+def _as_hook(method: Callable[..., None]) -> Callable[..., None]:
     """Returns a hook that holds the bound method weakly, and does nothing inside a compiled function."""
     reference = weakref.WeakMethod(method)
 

@@ -36,6 +36,7 @@ from ..orthogonal import add_orthogonalized_, is_matrix
 from .flat import Flat
 from .rounds import Rounds
 
+DECAY_STEPS = 16  # Except with SGD, the residual shrinks by `decay` in so many steps.
 _RULE_VERSION = 3  # The version of the entry "update_rule" in a state dict.
 _FEW_RANKS, _MANY_RANKS = 4, 16  # Between these the gain grows with the root, which is the range that was measured.
 _MIN_ROW_LENGTH, _MIN_ROW_ENTRIES = 32, 3  # In a shorter or emptier row, all signs may agree by chance.
@@ -115,7 +116,7 @@ class UpdateRule:
         total = math.sqrt(min(max(self.ranks, _FEW_RANKS), _MANY_RANKS) / _FEW_RANKS)
         # On two ranks the whole gain overshoots at a tuned learning rate, while half of it is too short to fine-tune.
         share = 1 - 0.1 * max(_FEW_RANKS - self.ranks, 0)
-        return _Gains(mean=0.25, orthogonal=share * (total - 0.25), vectors=1.5, decay_steps=16)
+        return _Gains(mean=0.25, orthogonal=share * (total - 0.25), vectors=1.5, decay_steps=DECAY_STEPS)
 
     def state_dict(self) -> dict[str, int]:
         """Returns the state that lets a resumed run continue with the same gains."""

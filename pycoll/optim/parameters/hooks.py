@@ -1,7 +1,7 @@
 """Routes a parameter's gradients, and torch's functions that read them, to the optimizer that averages them."""
 
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from operator import is_not
 from typing import Any, Protocol
 
@@ -11,16 +11,6 @@ from torch.utils.hooks import RemovableHandle
 from ...errors import InvalidArgument
 from ...runtime.torch_internals.clipping import Clip
 from .gradient_readers import watch_readers
-
-
-class Delay(Protocol):
-    """A strategy that averages an optimizer's gradients during its next step."""
-
-    def clip_later(self, strategies: Sequence[Any], parameters: list[torch.Tensor], clip: Clip, /) -> Any:
-        """Handles a call of a torch clipping function on parameters of optimizers with delay=1. Collective.
-
-        strategies: the Delay of each of those optimizers.
-        """
 
 
 class Owner(Protocol):
@@ -80,7 +70,6 @@ class GradientHooks:
         self._hook = on_gradient and _hook(self._owner, on_gradient)
         self._handles: dict[int, RemovableHandle | None] = {}
         self._last_step_stamps = Stamps([])
-        self.delay: Delay | None = None  # It clips the owner's means when they come.
 
     def add(self, parameters: Iterable[torch.Tensor]) -> None:
         """Hooks those of the parameters that have no hook yet."""
@@ -96,7 +85,7 @@ class GradientHooks:
                 handle.remove()
             if owners.get(parameter_id) is self._owner:
                 del owners[parameter_id]
-        self._handles, self._last_step_stamps, self.delay = {}, Stamps([]), None
+        self._handles, self._last_step_stamps = {}, Stamps([])
 
     def note_step(self) -> None:
         """Records that a step has used the present gradients."""
@@ -137,9 +126,6 @@ def owners_of(parameters: list[torch.Tensor]) -> dict[Owner, list[torch.Tensor]]
 def _clip(parameters: list[torch.Tensor], clip: Clip) -> Any:
     found = owners_of(parameters)
     spent = [owner for owner in found if owner._hooks.are_spent()]
-    delays = [delay for owner in found if (delay := owner._hooks.delay) and not owner._is_synchronized()]
-    if found and not spent and len(delays) == len(found):
-        return delays[0].clip_later(delays, parameters, clip)
     for owner, own in found.items():
         if owner not in spent:
             owner._before_clipping(own)

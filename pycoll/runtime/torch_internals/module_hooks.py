@@ -18,30 +18,18 @@ from .dynamo import not_compiled
 #: The hooks that torch calls for every module.
 GLOBAL_HOOKS = torch.nn.modules.module._global_forward_pre_hooks
 _KEY_PREFIX = "pycoll "  # torch's own keys are numbers.
-_STATE_HOOKS = "_state_dict_pre_hooks", "_load_state_dict_pre_hooks"
 
 
 def add_hook(hooks: Any, hook: Callable[..., None]) -> None:
     """Inserts `hook` at the front of `hooks`, which is GLOBAL_HOOKS or one of a module's dicts of forward hooks."""
-    _put_first(hooks, hook)
+    key = f"{_KEY_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
+    hooks[key] = hook
+    hooks.move_to_end(key, last=False)  # The script's own hooks may read the weights.
     if hooks is GLOBAL_HOOKS:
         _silence_global_hook_warning()
     else:
         hooks.__reduce_ex__ = lambda protocol: _program_hooks(hooks).__reduce_ex__(protocol)
         hooks.values = functools.partial(_program_hook_values, hooks)
-
-
-def add_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
-    """Registers a hook that runs before the module's state is saved or loaded, and before it is copied or pickled."""
-    for name in _STATE_HOOKS:
-        _put_first(hooks := getattr(module, name), hook)
-        hooks.__reduce_ex__ = functools.partial(_call_and_reduce, hooks)
-    vars(module)["_parameters"] = vars(module).pop("_parameters")  # They are then copied after the hooks.
-
-
-def remove_state_hook(module: torch.nn.Module, hook: Callable[..., None]) -> None:
-    for name in _STATE_HOOKS:
-        remove_hook(getattr(module, name), hook)
 
 
 @not_compiled
@@ -61,20 +49,6 @@ def has_gradient_hook(parameter: torch.Tensor) -> bool:
 @not_compiled
 def _program_hooks(hooks: Any) -> OrderedDict[Any, Any]:
     return OrderedDict(item for item in list(hooks.items()) if not str(item[0]).startswith(_KEY_PREFIX))
-
-
-def _put_first(hooks: Any, hook: Callable[..., None]) -> None:
-    """Inserts a hook before the script's own hooks, which may read the weights."""
-    key = f"{_KEY_PREFIX}{id(hook)}"  # With another key in each step, torch.compile would compile again.
-    hooks[key] = hook
-    hooks.move_to_end(key, last=False)
-
-
-def _call_and_reduce(hooks: Any, protocol: int) -> Any:
-    program_hooks = _program_hooks(hooks)
-    for hook in [hook for key, hook in hooks.items() if key not in program_hooks]:
-        hook()
-    return program_hooks.__reduce_ex__(protocol)
 
 
 @not_compiled

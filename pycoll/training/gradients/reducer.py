@@ -276,8 +276,7 @@ class Reducer:
         assert self.auto
         optimizers = list(self.auto.optimizers)
         has_muon, has_sgd = any(map(is_muon, optimizers)), any(map(is_sgd, optimizers))
-        work = workload_of(buckets)._replace(has_muon=has_muon, has_sgd=has_sgd)
-        return describe(work._replace(may_delay=bool(work.matrices and optimizers) and not has_sgd))
+        return describe(workload_of(buckets)._replace(has_muon=has_muon, has_sgd=has_sgd))
 
     def adapt(
         self,

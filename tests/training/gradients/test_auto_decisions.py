@@ -32,7 +32,7 @@ def factors(seconds, movement=0.01, *, are_allowed=True):
 class Simulation:
     """Buckets get ready at equal distances in the last 60 % of the computation."""
 
-    has_muon, has_sgd, may_delay, is_delayed, factors, comm = False, False, False, False, None, COMM
+    has_muon, has_sgd, matrices, factors, comm = False, False, (), None, COMM
 
     def __init__(self, monkeypatch):
         self.now, self.probes, self.choices, self.random = 0.0, 0, [], random.Random(0)
@@ -62,26 +62,21 @@ class Simulation:
         """
         self.link, self.noise, auto = link(rate, latency), noise, self.auto
         work = Workload(sizes, np.zeros(1, np.float32), 2, error_reset, has_muon=self.has_muon)
-        work = work._replace(has_sgd=self.has_sgd, may_delay=self.may_delay, is_delayed=self.is_delayed)
+        work = work._replace(has_sgd=self.has_sgd, matrices=self.matrices)
         bits = self.factors.bits if self.factors else {}
         for_each = {**self.link.seconds, **{codec: each / rate for codec, each in bits.items()}}
         for _ in range(steps):
             codec, seconds = auto.choice.codec, compute * self.jitter()
             seconds += self.factors.seconds.get(codec, 0) if self.factors else 0
-            begin, share = self.now, 0 if self.is_delayed else 1
-            ready = done = begin + 0.4 * seconds * share
+            ready = done = self.now + 0.4 * seconds
             for size in sizes:
-                self.now = ready = ready + 0.6 * seconds * share / len(sizes)
+                self.now = ready = ready + 0.6 * seconds / len(sizes)
                 note_end = auto.timer.note_bucket(None, size)
                 if not auto.choice.error_reset:
                     self.now = done = max(done, ready) + latency + delay + size * for_each[codec]
                     ready += size * self.link.processor.get(codec, 0) + 0.1 * (codec in unforeseen)
                 note_end()
-            if self.is_delayed:
-                self.now = max(done, begin + seconds)
             auto.timer.end_step()
-            if self.is_delayed:
-                auto.timer.note_wait(self.now - begin - seconds)
             if auto.count_step():
                 auto.choice = auto.decide(self.comm, work, auto.measure(self.comm, work))
             self.choices.append(auto.choice.codec)
@@ -202,27 +197,20 @@ def test_muon_gets_no_factors(simulation):
     assert simulation.train(20, 1e5, 0.8) == "elias:2"
 
 
-@pytest.mark.parametrize(("rate", "wanted"), [(1e9, "none"), (1e8, "int8"), (3e7, "elias:3"), (3e6, "lowrank:0.25")])
-def test_with_a_delay_it_takes_a_mild_codec_that_the_next_step_hides(simulation, rate, wanted):
-    simulation.factors, simulation.is_delayed = factors(0.05), True
-    assert simulation.train(40, rate, 1.0, LARGE_LAST) == wanted
-
-
 @pytest.mark.parametrize(
-    ("rate", "latency", "may_delay", "is_delayed", "lines"),
+    ("rate", "latency", "has_sgd", "matrices", "lines"),
     [
-        (2e7, 0, True, False, 0),
-        (1e7, 0, True, False, 1),
-        (1e9, 1.0, True, False, 1),
-        (1e7, 0, False, False, 0),
-        (1e7, 0, True, True, 0),
-        (1e5, 0, True, False, 0),  # There is too little computation to hide anything behind.
+        (1e8, 0, False, [None], 0),
+        (1e7, 0, False, [None], 1),
+        (1e9, 1.0, False, [None], 1),
+        (1e7, 0, True, [None], 0),
+        (1e7, 0, False, [], 0),  # The model is sharded, or Keras's.
     ],
 )
-def test_it_suggests_a_delay_once_where_that_pays(simulation, caplog, rate, latency, may_delay, is_delayed, lines):
-    simulation.may_delay, simulation.is_delayed = may_delay, is_delayed
+def test_it_suggests_local_steps_once_where_they_pay(simulation, caplog, rate, latency, has_sgd, matrices, lines):
+    simulation.has_sgd, simulation.matrices = has_sgd, matrices
     simulation.train(40, rate, 1.5, [8_000_000] if latency else LARGE_LAST, latency=latency)
-    assert sum("delay=1" in line for line in caplog.messages) == lines
+    assert sum("--sync-every 8" in line for line in caplog.messages) == lines
 
 
 @pytest.mark.parametrize(("hosts", "wanted"), [(2, "elias:2"), (32, "elias:3")])

@@ -134,11 +134,6 @@ def test_the_wait_for_the_order_of_buckets_is_not_taken_for_computation(front_en
     run_on_hosts((0, 1), body)
 
 
-def delayed(model):
-    inner = torch.optim.Adam(model.parameters(), 1e-3)
-    return model, pycoll.DistributedOptimizer(inner, model.named_parameters(), codec="auto", delay=1)
-
-
 def hooked_in_buckets(model):
     """DDP's first pass then has several buckets."""
     torch.distributed.init_process_group("pycoll")
@@ -147,7 +142,7 @@ def hooked_in_buckets(model):
     return model, sgd(model)
 
 
-@pytest.mark.parametrize("front_end", [wrapped, sharded, delayed, hooked, hooked_in_buckets])
+@pytest.mark.parametrize("front_end", [wrapped, sharded, hooked, hooked_in_buckets])
 def test_on_a_link_that_is_known_to_be_slow_the_first_step_is_compressed(front_end, monkeypatch):
     monkeypatch.setenv("PYCOLL_LINK", "16Mbit/s,0ms")
     codecs, start = [], Reducer.start
@@ -161,22 +156,6 @@ def test_on_a_link_that_is_known_to_be_slow_the_first_step_is_compressed(front_e
 
     with pretend_rate(1.6e7):
         run_on_hosts((0, 1), body)
-
-
-def test_with_a_delay_only_the_next_steps_wait_counts(monkeypatch):
-    waits = []
-    monkeypatch.setattr(step_timer.StepTimer, "note_wait", lambda _, seconds: waits.append(seconds))
-
-    def body(rank):
-        model, optimizer = delayed(torch.nn.Linear(WIDTH, WIDTH))
-        for step in range(4):
-            optimizer.zero_grad()
-            loss_of(model, rank, step).backward()
-            optimizer.step()
-        model.state_dict()
-        assert [each > 0 for each in waits] == [False, True, True, False]
-
-    run_on_hosts((0, 1), body)
 
 
 def wide():
@@ -218,9 +197,7 @@ def small():
     [
         (wrapped, wide, "lowrank:0.0625", 0.12),
         (hooked, wide, "lowrank:0.0625", 0.12),
-        (delayed, wide, "lowrank:0.0625", 0.12),
-        (delayed, partly_masked, "lowrank:0.", 0.65),
-        (delayed, with_a_hook, "elias:2", 2.8),
+        (wrapped, partly_masked, "lowrank:0.", 0.65),
         *((wrapped, make, "elias:2", 2.8) for make in (with_a_hook, with_a_late_hook, narrow, small)),
     ],
 )

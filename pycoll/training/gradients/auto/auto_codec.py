@@ -13,6 +13,7 @@ from ....base.logger import log
 from ....codec import Codec, Int4, Int8
 from ....codec.parse import named
 from ....comm.channel import Channel
+from ....comm.encoding import encoders_of
 from ....comm.internal import link_speed
 from ....runtime.environment import variables
 from ...state.state_dicts import Entries
@@ -20,7 +21,7 @@ from .candidates import AVERAGING, CHOICES, EXACT_WORTH, FACTORED, FACTORING, NO
 from .contents import Contents
 from .factor_costs import FactorCosts, FactorWatch
 from .link_probe import LinkEstimate, Workload, probe
-from .messages import advice_to_delay, cause_of, duration, explanation_of
+from .messages import cause_of, duration, explanation_of, suggestion_of
 from .step_model import Step, choose, first_step_needs_factors, shared_step, unseen_step
 from .step_timer import StepTimer
 
@@ -105,7 +106,7 @@ class AutoCodec(Codec):
         #: What each reducer that shares this choice has sent in the present step, by the number of the bucket.
         self.sent: dict[object, dict[int, Contents]] = {}
         self._announced: Choice | None = None  # The choice that was logged last.
-        self._has_suggested = False  # The advice to use delay=1 has been logged.
+        self._has_suggested = False  # The suggestion of local steps has been logged.
         self.restart()
 
     def __repr__(self) -> str:
@@ -284,13 +285,19 @@ class AutoCodec(Codec):
                 rank, choice, _reason_against_codecs(comm, work) or revert_reason or cause_of(link, step, choice)
             )
         is_settled = choice == present and not (choice.error_reset or self._unproven_change) and self._steps > 2
-        may_suggest = link and is_settled and work.may_delay and not (work.is_delayed or self._is_stochastic)
-        if may_suggest and comm.rank == 0 and not self._has_suggested and (advice := advice_to_delay(step)):
-            self._has_suggested = True
-            log.warning("%s: %s", self.caller, advice)
+        if link and is_settled and comm.rank == 0:
+            self._suggest_local_steps(link, step, work, encoders_of(comm))
         self._decision_step = self._next_decision_step(link, step)
         self.timer.reset(time.perf_counter() - measured.since)
         return choice
+
+    def _suggest_local_steps(self, link: LinkEstimate, step: Step, work: Workload, hosts: int) -> None:
+        """Logs once that local steps would pay, where each rank has a whole model. They gain less with SGD."""
+        if self._has_suggested or self._is_stochastic or work.has_sgd or not work.matrices or hosts < 2:
+            return
+        if suggestion := suggestion_of(link, step, self.choice, sum(work.sizes), hosts):
+            self._has_suggested = True
+            log.warning("%s: %s", self.caller, suggestion)
 
     def _record_measurement(self, measured: Measured, work: Workload) -> None:
         link, sending = measured.link, measured.step.sending

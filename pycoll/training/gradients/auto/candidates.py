@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..host_rounds import BITS_PER_ROUND
+
 NONE = "none"
 #: The extra steps that each codec needs to reach the dense loss: the mean of the training suite's twelve tasks
 #: (docs/performance/training.md). By falling size. Below two bits, rotation would move elements without a gradient.
@@ -29,10 +31,10 @@ FINE_TUNING_EXTRA_STEPS |= {"lowrank:0.5": 0.03, "lowrank:0.25": 0.03, "lowrank:
 FINE_TUNING_MOVEMENT = 0.001
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
 _MIN_FACTORED_ELEMENTS, _MIN_WIDTH = 1 << 20, 256
-#: The steps that delay=1 adds to fine-tuning, and to 900 steps of the suite's transformer on 2 and on 8 hosts.
-FINE_TUNING_DELAY_STEPS, DELAY_STEPS = 0.01, 0.22
-DELAY_EXTRA_COMPUTE = 0.08  # The share of computation added by the second optimizer step and the copies.
-_MIN_DELAY_GAIN = 1.15
+#: The extra steps under `--sync-every 8`: the most of the suite's transformer on 2 and on 8 hosts, and of fine-tuning.
+LOCAL_ROUND, LOCAL_EXTRA_STEPS = 8, 0.1
+_LOCAL_EXTRA_COMPUTE = 0.05  # The share of computation that the copies of the weights and the outer step add.
+_MIN_LOCAL_GAIN = 1.25
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
 #: By the bytes of an element. Unless some codec is so many times as fast as none, the processors are the limit and not
 #: the link. On unlimited links between crowded hosts, codecs gain up to 1.9 and 1.3 by sparing the network stack.
@@ -64,7 +66,7 @@ def is_muon(optimizer: Any) -> bool:
 
 
 def is_sgd(optimizer: Any) -> bool:
-    """Returns whether this is SGD or LARS, judging by its class names. Those optimizers diverge with delay=1."""
+    """Returns whether this is SGD or LARS, judging by its class names."""
     return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__ for word in ("sgd", "lars"))
 
 
@@ -94,16 +96,24 @@ def extra_steps_on(hosts: int, *, has_muon: bool = False, is_fine_tuning: bool =
     return {codec: extra + (factor - 1) * growing[codec] for codec, extra in table.items()}
 
 
-def delay_gain(step: float, compute: float, exchange: float, delay_steps: float) -> float:
-    """Returns the predicted speedup of delay=1 in the time to a given loss, or 0 if the speedup is too small.
+def local_gain(cost: float, compute: float, bit_seconds: float) -> float:
+    """Returns the predicted speedup of local steps in the time to a given loss, or 0 if it is too small to mention.
 
-    step: the seconds of a step without the delay.
-    compute: the part of `step` that is not spent waiting for the network.
-    exchange: the seconds that a step's collectives take if nothing overlaps them.
-    delay_steps: the fraction of additional steps that training needs with the delay.
+    cost: the seconds that averaged gradients need for the progress of one uncompressed step.
+    compute: the seconds that a step computes.
+    bit_seconds: the time in which a host sends one bit for each parameter.
     """
-    delayed = max(compute * (1 + DELAY_EXTRA_COMPUTE), exchange) * (1 + delay_steps)
-    return step / delayed if step > _MIN_DELAY_GAIN * delayed > 0 else 0.0
+    local = max(compute * (1 + _LOCAL_EXTRA_COMPUTE), BITS_PER_ROUND * bit_seconds / LOCAL_ROUND)
+    local *= 1 + LOCAL_EXTRA_STEPS
+    return cost / local if cost > _MIN_LOCAL_GAIN * local > 0 else 0.0
+
+
+def advice_for_local_steps(gain: float) -> str:
+    """Returns the words that name the option, for the result of local_gain()."""
+    return (
+        f"local steps should reach a loss about {gain:.1f} times as fast: run a DDP script with --sync-every "
+        f"{LOCAL_ROUND} in place of --codec (see docs/systems/local-sgd.md)"
+    )
 
 
 def cost_of(codec: str, step: float, extra_steps: Mapping[str, float] = EXTRA_STEPS) -> float:

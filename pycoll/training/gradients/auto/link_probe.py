@@ -42,8 +42,6 @@ class Workload(NamedTuple):
     is_networked: one of those groups communicates over a network.
     has_muon, has_sgd: this rank has seen a Muon optimizer, or an SGD optimizer, step with these gradients.
     matrices: the compressed parameters, if their gradients could be sent as low-rank factors.
-    is_delayed: the buckets are sent during the next step (delay=1).
-    may_delay: the optimizers would allow delay=1.
     """
 
     sizes: Sequence[int]
@@ -58,8 +56,6 @@ class Workload(NamedTuple):
     has_muon: bool = False
     has_sgd: bool = False
     matrices: Sequence[Any] = ()
-    is_delayed: bool = False
-    may_delay: bool = False
 
     @property
     def is_cuda(self) -> bool:

@@ -1,6 +1,6 @@
 """The log messages in which codec="auto" explains its choices."""
 
-from .candidates import NONE, Choice, delay_gain
+from .candidates import NONE, Choice, advice_for_local_steps, cost_of, local_gain
 from .link_probe import LinkEstimate
 from .step_model import Step
 
@@ -29,15 +29,14 @@ def explanation_of(choice: Choice) -> str:
     return f"; {choice.codec} sends {sends}, at {bits} bits per element" if sends else ""
 
 
-def advice_to_delay(step: Step) -> str:
-    """Returns a suggestion to use delay=1 if that would reach a loss clearly sooner, else ""."""
-    if not (gain := delay_gain(step.seconds, step.compute, step.exchange, step.delay_steps)):
+def suggestion_of(link: LinkEstimate, step: Step, choice: Choice, elements: int, hosts: int) -> str:
+    """Returns a suggestion of local steps if they would reach a loss clearly sooner than `choice`, else ""."""
+    # In an all-reduce, a host sends 2 (P - 1) / P times the array.
+    bit_seconds = elements * link.seconds["elias:2"] / (2 * 2 * (hosts - 1) / hosts)
+    if not (gain := local_gain(cost_of(choice.codec, step.seconds, step.extra_steps), step.compute, bit_seconds)):
         return ""
-    return (
-        f'under codec="auto", a step of {duration(step.seconds)} still waits {duration(step.seconds - step.compute)} '
-        f'for the network; consider DistributedOptimizer(..., codec="auto", delay=1), which averages during the next '
-        f"step, and should reach a loss about {gain:.1f} times as fast (see docs/reference/optimizers.md)"
-    )
+    waits = f"a step of {duration(step.seconds)} waits {duration(step.seconds - step.compute)} for the network"
+    return f"with {choice}, {waits}; {advice_for_local_steps(gain)}"
 
 
 def duration(seconds: float) -> str:

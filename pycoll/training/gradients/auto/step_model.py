@@ -11,10 +11,8 @@ from ....comm.channel import Channel
 from ....comm.encoding import encoders_of
 from ..fragments import FRAGMENTS, codec_of_fragment
 from .candidates import (
-    DELAY_STEPS,
     EXTRA_STEPS,
     FACTORED,
-    FINE_TUNING_DELAY_STEPS,
     FINE_TUNING_MOVEMENT,
     NONE,
     RESETTING,
@@ -29,7 +27,6 @@ from .step_timer import StepTime
 
 _MAX_SLOWDOWN = 2.0  # A bucket that is slower than the probe by more is assumed to have waited for a straggler.
 _FACTOR_REFERENCE_CODEC = "elias:2"  # Factors take as long for each bit as this codec does.
-_DELAY_MARGIN = 1.1  # A delayed exchange begins only after the last one's update.
 # Nothing is known of the first step, so it is taken to compute for so many seconds. It gets factors only if two bits
 # would take the second time.
 _FIRST_COMPUTE_SECONDS, _FIRST_FACTORS_SECONDS = 0.2, 4.0
@@ -51,8 +48,6 @@ class Step(NamedTuple):
     outside: the time before the first bucket and after the last collective, which no codec affects.
     predicted: by codec, a typical step. It is empty unless a probe has found a slow link.
     extra_steps: by codec, the fraction of additional steps needed to reach a given loss.
-    exchange: the probed time of the current codec's collectives if nothing overlapped them.
-    delay_steps: the fraction of additional steps needed with delay=1.
     """
 
     seconds: float
@@ -62,8 +57,6 @@ class Step(NamedTuple):
     outside: float
     predicted: Mapping[str, float]
     extra_steps: Mapping[str, float] = EXTRA_STEPS
-    exchange: float = 0.0
-    delay_steps: float = 0.0
 
 
 def shared_step(
@@ -87,11 +80,10 @@ def shared_step(
     own.append(work.has_muon)  # A rank without inputs has never stepped its optimizer.
     # SGD moves the weights little even from scratch, so its movement does not show fine-tuning.
     own.append(factors.movement if factors and not work.has_sgd else math.inf)
-    codecs, exchange = [], 0.0
+    codecs = []
     if link:
         costs = _CodecCosts(link, work, factors)
         codecs = list(costs.link.seconds) * link.is_slow
-        exchange = 0.0 if ran_under.error_reset else costs.exchange(ran_under.codec)
         own += [
             fmean(costs.replay(step, ran_under, codec) for step in usual) if costs.allows(codec) else math.inf
             for codec in codecs
@@ -102,8 +94,7 @@ def shared_step(
     is_fine_tuning = movement < FINE_TUNING_MOVEMENT
     extra_steps = extra_steps_on(encoders_of(comm), has_muon=bool(has_muon), is_fine_tuning=is_fine_tuning)
     by_codec = _seconds_by_candidate(codecs, predicted, extra_steps)
-    delay_steps = FINE_TUNING_DELAY_STEPS if is_fine_tuning else DELAY_STEPS
-    return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps, exchange, delay_steps)
+    return Step(seconds, fastest, compute, -least, outside, by_codec, extra_steps)
 
 
 def unseen_step(comm: Channel, work: Workload, link: LinkEstimate, factors: FactorCosts | None) -> Step:
@@ -170,11 +161,6 @@ class _CodecCosts:
         if present in FACTORED:  # Its buckets all end with the last one.
             step = step._replace(buckets=[bucket._replace(seconds=None) for bucket in step.buckets])
         extra = self.arithmetic(codec) - self.arithmetic(present)
-        if work.is_delayed:
-            extra += sum(work.sizes) * (link.processor[codec] - link.processor[present])
-            step = step._replace(buckets=[bucket._replace(ready=0.0) for bucket in step.buckets])
-            exchange = _finish_time(step, link, work, present, codec) + link.latency * (codec in FACTORED)
-            return max(step.seconds - step.waited + extra, _DELAY_MARGIN * (exchange + self.arithmetic(codec)))
         extra += link.latency * ((codec in FACTORED) - (present in FACTORED))  # The long factors follow the short ones.
         return (
             step.seconds

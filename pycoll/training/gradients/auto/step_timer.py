@@ -57,7 +57,6 @@ class _Step:
     end: Any
     paused: float
     buckets: list[_Bucket]
-    waited: float | None = None
 
 
 class StepTimer:
@@ -90,11 +89,6 @@ class StepTimer:
             now = self._now()
             self._steps.append(_Step(self._begin, now, self._paused, self._buckets))
             self._begin, self._paused, self._buckets = now, 0.0, []
-
-    def note_wait(self, seconds: float) -> None:
-        """Records how long training waited for the last finished step's buckets, which delay=1 sends a step late."""
-        if self._steps:
-            self._steps[-1].waited = seconds
 
     def steps(self) -> list[StepTime]:
         """Returns the timings of the latest steps since reset().
@@ -142,7 +136,7 @@ def _times_of(step: _Step) -> StepTime:
             done = max(start, min(_seconds_between(first, bucket.end), whole))
             seconds = done - start
         times.append(BucketTime(bucket.elements, ready, seconds, bucket.splits))
-    waited = (whole if times[-1].seconds is None else done) - times[-1].ready if step.waited is None else step.waited
+    waited = (whole if times[-1].seconds is None else done) - times[-1].ready
     return StepTime(max(_seconds_between(step.begin, step.end) - step.paused, waited), waited, times)
 
 
