@@ -5,7 +5,7 @@
 The pace is GPT-2 small's on 200 Mbit/s: the link carries one float32 copy of the model in the time that 200 steps
 compute, and a round trip is a fifth of a step. A time is the product of two measurements:
 
-    steps   from the training suite's real runs in --losses, which `make bench-local-steps` writes
+    steps   from the training suite's real runs in --losses, by default the stored ones
     a step  from real exchanges between emulated hosts, beside a step that sleeps and returns a stored gradient
 
 The optimizer, the codec and the outer step run on the hosts' shared processors, on top of the sleep. A smaller batch is
@@ -24,13 +24,13 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from harness import BENCH, machine, training
+from harness import machine, training
 from harness.command import parser_with_json, say
 from harness.document import load, resume, save
 from harness.hosts import bytes_sent, require_hosts
 from harness.targets import Targets
 
-from .suite.pace import COPY_STEPS, OPTION, ROUND, ROUND_TRIP, Paces
+from .suite.pace import COPY_STEPS, LOSSES, OPTION, ROUND, ROUND_TRIP, Paces
 from .suite.report import Report
 from .suite.runs import TORCH_POWERSGD, in_torch
 from .suite.tasks import TASKS, loss_of
@@ -84,7 +84,7 @@ def main() -> None:
                 results.append(key | measure(task, hosts, method, seconds))
                 say(str(results[-1]))
                 save(args.json, SCHEMA, environment, settings={}, results=results)
-    paces = Paces(results, Report(load(args.losses, SUITE_SCHEMA)["runs"]))
+    paces = Paces(results, Report([run for file in args.losses for run in load(file, SUITE_SCHEMA)["runs"]]))
     say(paces.table())
     paces.check(targets)
     targets.exit()
@@ -125,6 +125,5 @@ def parse() -> argparse.Namespace:
     parser = parser_with_json(__doc__)
     tasks = list(dict.fromkeys(task for task, _ in PLAN))
     parser.add_argument("--tasks", nargs="+", choices=tasks, default=tasks, help="of the training suite")
-    losses = BENCH / "results" / "local-steps-losses.json"
-    parser.add_argument("--losses", type=Path, default=losses, metavar="FILE", help="results of the training suite")
+    parser.add_argument("--losses", nargs="+", type=Path, default=LOSSES, metavar="FILE", help="of the training suite")
     return parser.parse_args()

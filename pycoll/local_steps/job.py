@@ -13,10 +13,12 @@ import torch.distributed as dist
 
 from ..errors import InvalidArgument
 from ..optim.local.shards import is_dtensor
+from ..optim.modes import has_modes
 from ..runtime.environment.settings import imposed_codec, sync_every
 from ..runtime.torch_internals.checkpoint_callers import is_initializing_state
 from ..runtime.torch_internals.ddp_local_steps import average_over, averaged_parameters, why_unsupported
 from ..runtime.torch_internals.dynamo import not_compiled
+from ..torch.payloads.link import is_capturing
 from .hosts import CALLER, Hosts
 from .model import Model
 from .replica import Replica
@@ -75,6 +77,8 @@ class Job:
     def begin_pass(self, ddp: Any) -> None:
         """Gives the model this host's own weights, if the forward pass is for training."""
         if (model := self._models.get(ddp)) and model.begin_pass(is_in_eval_mode=not ddp.module.training):
+            if is_capturing(ddp.device):
+                raise _refusal("a CUDA graph captures its forward pass; capture only the module that it wraps")
             for replica in self._replicas_of(model.named):
                 replica.use_own()
 
@@ -122,6 +126,8 @@ class Job:
         for model in dict.fromkeys(filter(None, map(self._model_of.get, keys))):
             if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
                 raise _refusal("ZeroRedundancyOptimizer exchanges weights in every step; use a plain optimizer")
+            if has_modes(optimizer):
+                raise _refusal(f"{type(optimizer).__name__}.eval() would give each host other weights")
             model.begin_step(optimizer, [key for key in keys if self._model_of.get(key) is model])
         for replica in self._replicas_of(keys):
             replica.use_own()

@@ -31,6 +31,7 @@ OPTIMIZERS = {
 def draw(seed):
     dice = random.Random(seed)
     flags = "clips", "schedules", "no_sync", "zeroes_late", "keeps_zeros", "evaluates", "eval_mode", "views", "unused"
+    flags += ("static",)
     return SimpleNamespace(
         optimizer=dice.choice(list(OPTIMIZERS)),
         passes=dice.choice([1, 1, 3]),
@@ -45,6 +46,7 @@ def weights_after_steps(script, rank, wrap):
     torch.manual_seed(0)
     net = network().to(script.dtype).train(not script.eval_mode)
     options = {"gradient_as_bucket_view": script.views, "find_unused_parameters": script.unused}
+    options["static_graph"] = script.static and script.passes == 1 and not script.unused
     model = net if wrap else DistributedDataParallel(net, **options)
     inner = OPTIMIZERS[script.optimizer](net)
     schedules = [torch.optim.lr_scheduler.CosineAnnealingLR(each, STEPS) for each in inner if script.schedules]

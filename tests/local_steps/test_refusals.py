@@ -20,6 +20,14 @@ import pycoll  # noqa: E402
 pytestmark = pytest.mark.skipif(bool(missing()), reason=missing() or "hosts can be made")
 
 
+class WithModes(torch.optim.AdamW):
+    def train(self):
+        pass
+
+    def eval(self):
+        pass
+
+
 def refused(words):
     return pytest.raises(pycoll.InvalidArgument, match=f"PYCOLL_SYNC_EVERY.*{words}")
 
@@ -37,6 +45,8 @@ def test_scripts_that_it_cannot_serve():
         model = DistributedDataParallel(network())
         with refused("ZeroRedundancyOptimizer"):
             train(model, ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW), [0])
+        with refused(r"eval\(\) would give each host"):
+            train(model, WithModes(model.parameters()), [0])
 
         model = DistributedDataParallel(net := network())
         optimizer = torch.optim.SGD(copies := list(copy.deepcopy(net).parameters()), 0.1)

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from harness import BENCH
 from harness.targets import Targets
 
 from .report import Report
@@ -9,6 +10,8 @@ from .runs import BATCH, DENSE, SYNC_EVERY, TORCH_POWERSGD, TORCHFT
 from .tasks import SCALING_TASKS, TASKS, reference_of
 
 COPY_STEPS, ROUND_TRIP = 200, 0.2  # The link carries a float32 model in so many steps, and a round trip takes so many.
+#: The stored runs of the suite. The first file has the dense ones.
+LOSSES = [BENCH / "results" / f"{name}.json" for name in ("few-bits", "local-steps-losses")]
 ROUND = 8
 OPTION = f"{SYNC_EVERY}:{ROUND}"
 ALONE, PEER, HOOK, OWN = "one machine", "torchft's DiLoCo", "torch's best hook", f"`--sync-every {ROUND}`"

@@ -127,25 +127,25 @@ def _watch_steps(job: Callable[[], Any], jobs: list[Any]) -> None:
     zero_grad, scaled_step = Optimizer.zero_grad, torch.amp.GradScaler.step
     step_code = Optimizer.profile_hook_step(print).__code__
 
-    def is_outermost_step() -> bool:
-        """Whether the hook is not that of an optimizer which another one steps, as Lookahead does."""
-        return sum(frame.f_code is step_code for frame, _ in traceback.walk_stack(None)) <= 1
+    def running_steps() -> int:
+        """Counts the steps on the stack. If one optimizer steps another, as Lookahead does, it is one step."""
+        return sum(frame.f_code is step_code for frame, _ in traceback.walk_stack(None))
 
     @not_traced
     def before_step(optimizer: Optimizer, *_: Any) -> None:
-        if dist.is_initialized() and is_outermost_step() and not job().is_exchanging:
+        if dist.is_initialized() and running_steps() <= 1 and not job().is_exchanging:
             job().begin_step(optimizer)
 
     @not_traced
     def after_step(*_: Any) -> None:
-        if jobs and is_outermost_step() and not jobs[0].is_exchanging:
+        if jobs and running_steps() <= 1 and not jobs[0].is_exchanging:
             jobs[0].end_step()
 
     @not_traced
     @functools.wraps(scaled_step)
     def step_or_skip(self: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
         result = scaled_step(self, optimizer, *args, **kwargs)
-        if jobs and is_outermost_step():
+        if jobs and not running_steps():
             jobs[0].end_skipped_step(optimizer)
         return result
 
