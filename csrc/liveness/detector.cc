@@ -129,9 +129,12 @@ double Detector::next_ping(const Peer& peer) const {
   if (peer.is_local || peer.control == SocketStatus::parked) return kNever;
   if (peer.unanswered_since == kNever) return peer.is_neighbour ? peer.next_heartbeat : kNever;
   const double waited = peer.pinged - peer.unanswered_since;
-  if (waited <= 0) return peer.pinged + retry_interval_ + peer.round_trip;
+  // A ping that waits in a queue is not lost, and further ones only lengthen the queue.
+  const double retry =
+      std::max(retry_interval_, (queued_until(peer) - peer.unanswered_since) / timers::kQueuedAttempts);
+  if (waited <= 0) return peer.pinged + retry + peer.round_trip;
   if (waited > timers::kLongOutage) return peer.pinged + timers::kHeartbeat;
-  return peer.pinged + (peer.health.is_silent() ? busy_interval_ : retry_interval_);
+  return peer.pinged + (peer.health.is_silent() ? busy_interval_ : retry);
 }
 
 // ---- What the kernel's answers mean

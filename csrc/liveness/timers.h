@@ -29,6 +29,7 @@ inline constexpr double kPassiveFactor = 1.25;   // The lower rank of a pair wai
 inline constexpr double kSlowestReply = 0.25;    // A slower reply shows an outage, and predicts nothing.
 inline constexpr double kSlowReplyFactor = 4;    // A peer on a busy machine gets a multiple of its slowest reply.
 inline constexpr double kQueueGrowth = 2;        // A sender's window, and so a queue, can double in a round trip.
+inline constexpr double kQueuedAttempts = 4;     // This many heartbeats fit into the time that a queue excuses.
 inline constexpr double kQueueMemory = 60;       // How long a drained queue's delay is remembered, as it may return.
 inline constexpr double kSlowReplyDecay = 0.99;  // Each reply lowers the slowest one by this factor.
 inline constexpr double kJitter = 0.002;         // A timer that is later shows that this process was not running.

@@ -47,7 +47,7 @@ bool Link::take_turn_to_ask(int rank) {
   const double now = Deadline::now();
   double& next = next_question_[rank];
   if (now < next) return false;
-  next = now + liveness::timers::kQuestion;
+  next = now + liveness::timers::kQuestion + health_of(rank).delay;  // Until then the last one may be in a queue.
   return true;
 }
 

@@ -130,7 +130,7 @@ bool RemotePeers::is_overdue(Deadline deadline) {
 std::string RemotePeers::activity(int rank) const {
   constexpr double kRecent = 4 * liveness::timers::kQuestion;
   const auto report = report_of(rank);
-  if (!report || Deadline::now() - report->asked > kRecent + health(rank).delay) return "";
+  if (!report || Deadline::now() - report->asked > kRecent + 2 * health(rank).delay) return "";
   if (report->is_transferring) return "; its process is still transferring other data";
   return in_collective() && report->started == *started(this->rank()) ? "; its data have stopped moving" : "";
 }

@@ -169,9 +169,10 @@ TEST("mutated notes have texts that end, or close their connection") {
     Sender sender;
     const size_t words = 1 + random.below(6);
     for (size_t i = 0; i < words; ++i) {
-      const ControlMessage word{ControlMessage::Kind(random.below(size_t(ControlMessage::kLastKind) + 1)), uint32_t(i)};
+      const auto kind = ControlMessage::Kind(random.below(size_t(ControlMessage::kLastKind) + 1));
+      const ControlMessage word{kind, uint32_t(random.one_in(2) ? sizeof(Note) : random.below(sizeof(Note))), i};
       sender.append(&word, sizeof word);
-      if (word.kind == ControlMessage::Kind::note) sender.append(random.bytes(sizeof(Note)).data(), sizeof(Note));
+      if (kind == ControlMessage::Kind::note) sender.append(random.bytes(sizeof(Note)).data(), word.number);
     }
     const bool garbled = !random.one_in(4);
     if (garbled) random.mutate(sender.data);
@@ -179,7 +180,7 @@ TEST("mutated notes have texts that end, or close their connection") {
     size_t taken = 0;
     const auto ends = [](const auto& text) { return std::memchr(text, 0, sizeof text) != nullptr; };
     const auto take = [&](const ControlMessage& word, const Note& note) {
-      CHECK(word.kind <= ControlMessage::kLastKind && (garbled || word.number == taken));
+      CHECK(word.kind <= ControlMessage::kLastKind && (garbled || word.value == taken));
       CHECK(ends(note.status) && ends(note.failure.host) && ends(note.failure.operation) && ends(note.failure.text));
       ++taken;
     };

@@ -142,6 +142,16 @@ TEST("a reply gets twice the time that the queues have lately taken, and no more
   CHECK(watcher.state() == PeerState::suspected && watcher.silence() > 10);
 }
 
+TEST("pings that wait in a queue are seldom repeated") {
+  Watcher watcher;
+  watcher.handle(Detector::Sampled{1, 5}), watcher.handle(Detector::Awaited{1});
+  watcher.pass(9.9);
+  const auto pings = std::ranges::count_if(watcher.detector.take_actions(), [](const Detector::Action& action) {
+    return action.kind == Detector::Action::Kind::ping && action.rank == 1 && action.via == Detector::Via::tcp;
+  });
+  CHECK(pings == 4, pings);
+}
+
 TEST("a queue is forgotten after a while") {
   Watcher watcher;
   watcher.handle(Detector::Sampled{1, 5});

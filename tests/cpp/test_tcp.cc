@@ -184,6 +184,24 @@ TEST("notes are flushed while later heartbeats are not") {
   PYCOLL_CHECK_AS(Error, !stream.flushed(), "a note that cannot arrive is not waited for");
 }
 
+TEST("a note arrives whole, and one without a failure is short") {
+  const auto [caller, called] = tcp_job::connections();
+  tcp::NoteStream out(caller), in(called);
+  Note answer{}, failure{};
+  answer.is_transferring = 1;
+  failure.failure.text[sizeof failure.failure.text - 2] = 'x';
+  for (const Note* sent : {&failure, &answer}) {
+    out.send({tcp::ControlMessage::Kind::note}, sent);
+    bool has_arrived = false;
+    for (const Deadline deadline = Deadline::after(30); !has_arrived && !deadline.passed();)
+      in.read([&](const tcp::ControlMessage& word, const Note& note) {
+        CHECK(std::memcmp(&note, sent, sizeof note) == 0 && (word.number < 280) == (sent == &answer));
+        has_arrived = true;
+      });
+    CHECK(has_arrived);
+  }
+}
+
 // Whatever a stranger sends, it is refused, and the job goes on.
 TEST("strangers") {
   Job job(2);

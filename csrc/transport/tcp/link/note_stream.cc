@@ -1,11 +1,21 @@
 #include "transport/tcp/link/note_stream.h"
 
+#include <span>
+
 namespace pycoll::tcp {
 namespace {
 
 void append(std::vector<std::byte>& to, const void* from, size_t bytes) {
   const auto* const begin = static_cast<const std::byte*>(from);
   to.insert(to.end(), begin, begin + bytes);
+}
+
+// Most of a note is for a failure. Questions and answers have none, and would crowd out the data on a slow link.
+size_t bytes_in_use(const Note& note) {
+  const auto bytes = std::as_bytes(std::span(&note, 1));
+  size_t count = bytes.size();
+  while (count > 0 && bytes[count - 1] == std::byte{0}) --count;
+  return count;
 }
 
 bool is_awaited(ControlMessage::Kind kind) {
@@ -21,10 +31,12 @@ void NoteStream::send(const ControlMessage& word, const Note* note) {
   write();
 }
 
-void NoteStream::queue(const ControlMessage& word, const Note* note) {
+void NoteStream::queue(ControlMessage word, const Note* note) {
+  const size_t note_bytes = note ? bytes_in_use(*note) : 0;
+  if (note) word.number = uint32_t(note_bytes);
   append(out_, &word, sizeof word);
-  if (note) append(out_, note, sizeof *note);
-  since_mark_ += sizeof word + (note ? sizeof *note : 0);
+  if (note) append(out_, note, note_bytes);
+  since_mark_ += sizeof word + note_bytes;
   heartbeat_bytes_ = is_awaited(word.kind) ? 0 : heartbeat_bytes_ + sizeof word;
 }
 

@@ -12,11 +12,11 @@ namespace pycoll::tcp {
 struct ControlMessage {
   enum class Kind : uint32_t {
     heartbeat,  // number: as Hello::detail; value: as Hello::asks
-    note,
-    call = 3,  // number: a connection that the receiver is to dial; value: its Description
-    close,     // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
-    key,       // value: the next part of the key that signs the sender's datagrams; only under TLS
-    park,      // The sender is short of descriptors, and closes its sockets to the receiver.
+    note,       // number: how many bytes of the Note follow; the rest are zero
+    call = 3,   // number: a connection that the receiver is to dial; value: its Description
+    close,      // number: a connection that the sender has closed; value: the bytes that it has sent there, or kLost
+    key,        // value: the next part of the key that signs the sender's datagrams; only under TLS
+    park,       // The sender is short of descriptors, and closes its sockets to the receiver.
     // These two pass from neighbour to neighbour. number: the rank that they are for.
     invite,  // value: a rank that it is to dial
     ended,   // value: a rank that has ended for certain
@@ -47,7 +47,7 @@ class NoteStream {
   // Sends a message as far as the kernel accepts it, and leaves the rest to write().
   void send(const ControlMessage& word, const Note* note = nullptr);
   // Queues a message until write() is called.
-  void queue(const ControlMessage& word, const Note* note = nullptr);
+  void queue(ControlMessage word, const Note* note = nullptr);
   void write();
   // Returns the bytes that the peer's kernel has not acknowledged.
   size_t backlog() const { return out_.size() + connection_->unanswered(); }
@@ -66,12 +66,13 @@ class NoteStream {
       size_t at = 0;
       for (ControlMessage word; in_.size() - at >= sizeof word;) {
         std::memcpy(&word, in_.data() + at, sizeof word);
-        if (word.kind > ControlMessage::kLastKind) return false;
-        const size_t bytes = sizeof word + (word.kind == ControlMessage::Kind::note ? sizeof(Note) : 0);
+        const size_t note_bytes = word.kind == ControlMessage::Kind::note ? word.number : 0;
+        if (word.kind > ControlMessage::kLastKind || note_bytes > sizeof(Note)) return false;
+        const size_t bytes = sizeof word + note_bytes;
         if (in_.size() - at < bytes) break;
         Note note{};
         if (word.kind == ControlMessage::Kind::note) {
-          std::memcpy(&note, in_.data() + at + sizeof word, sizeof note);
+          std::memcpy(&note, in_.data() + at + sizeof word, note_bytes);
           terminate(note);
         }
         at += bytes;

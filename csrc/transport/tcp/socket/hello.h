@@ -28,7 +28,7 @@ static_assert(sizeof(Description) == 8);
 
 struct Hello {
   static constexpr uint32_t kMagic = 0x50434f54;  // "TOCP"
-  static constexpr uint16_t kVersion = 6;
+  static constexpr uint16_t kVersion = 7;
   enum class Purpose : uint8_t {
     connect,  // This socket is to carry the connection `number`.
     alive,    // a heartbeat datagram
