@@ -41,7 +41,7 @@ HOOKS = [f"{TORCH_POWERSGD}:{rank}" for rank in (1, 2, 4)]
 #: Each task and its hosts, with the seconds that a step sleeps and the methods. A longer sleep hides more arithmetic.
 PLAN = {
     ("transformer/2", 2): (1.0, [OPTION, *HOOKS]),
-    ("transformer/8", 8): (2.0, [OPTION, *HOOKS]),
+    ("transformer/8", 8): (1.0, [OPTION, *HOOKS]),
     ("transformer/8", 16): (2.0, [OPTION]),
     ("minilm", 2): (5.0, [OPTION, *HOOKS]),
 }

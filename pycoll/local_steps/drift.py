@@ -3,7 +3,9 @@
 A host's *deviation* is its pseudo-gradient minus the hosts' mean. On shuffled data it is noise, and unrelated to that
 of two rounds before; the round in between shares the optimizer's momentum with both. Hosts with different classes keep
 deviating in the same direction. That does harm if the deviations outweigh the mean, so that the sparse messages carry
-little else, or if the hosts undo each other's progress. Different topics of one language stay below both limits.
+little else, or if the hosts undo each other's progress.
+
+Short steps do little harm, but their deviations are always more alike. So the end of a decaying schedule is not judged.
 """
 
 import math
@@ -22,6 +24,7 @@ _MAX_ROUNDS = 6  # The job stops after so many rounds in a row beyond a limit.
 _MAX_COSINE = 0.8  # This limits the cosine between deviations that outweigh the mean.
 # Hosts oppose each other if their mean's square is below this share of what independent noise would leave.
 _OPPOSED_SHARE, _MAX_OPPOSED_COSINE = 0.8, 0.5
+_LEAST_SQUARE = 0.1  # A round counts only if the deviations' square is at least this share of its largest so far.
 
 
 class DriftWatch:
@@ -33,7 +36,7 @@ class DriftWatch:
     def __init__(self, comm: Communicator, hosts: Hosts, limits: Sequence[StepLimit]) -> None:
         self._comm, self._hosts, self._limits = comm, hosts, limits
         self._deviations: deque[torch.Tensor] = deque(maxlen=3)
-        self._drifting_rounds = 0
+        self._drifting_rounds, self._largest_square = 0, 0.0
         self._work: Any = None
 
     def note_round(self) -> None:
@@ -52,7 +55,8 @@ class DriftWatch:
         """Takes the hosts' means of the product of two deviations, of their squares, and of the mean's square."""
         is_opposed = mean < _OPPOSED_SHARE * (now + mean) / self._hosts.count
         most = _MAX_OPPOSED_COSINE if is_opposed else _MAX_COSINE
-        is_drifting = now > mean and product > most * math.sqrt(now * then)
+        self._largest_square = max(self._largest_square, now)
+        is_drifting = now > max(mean, _LEAST_SQUARE * self._largest_square) and product > most * math.sqrt(now * then)
         self._drifting_rounds = self._drifting_rounds + 1 if is_drifting else 0
         if self._drifting_rounds == _MAX_ROUNDS:
             raise Error(

@@ -20,6 +20,7 @@ from ..training.gradients.host_rounds import codec_for, schedule_of
 from .drift import DriftWatch
 from .hosts import CALLER, Hosts
 
+_TUNED_RATIO = 0.06  # SparseLoCo's gain suits this share of the entries.
 _MUON_GAIN = 1.5  # The mean of Muon's steps is shorter than a dense step too, but orthogonal already.
 
 
@@ -30,7 +31,9 @@ def settings_for(optimizer: torch.optim.Optimizer, sync_every: int, hosts: int) 
     if is_muon(optimizer):
         decay = DECAY ** min(1, sync_every / DECAY_STEPS)  # Without a gain, it counts for each round.
         return replace(rounds, decay=decay), partial(torch.optim.SGD, lr=_MUON_GAIN)
-    return replace(rounds, decay=DECAY, orthogonal_gain=ORTHOGONAL_GAIN), plain_sgd
+    # The mean of sparser messages is shorter. The exponent is from the training suite's transformer on eight hosts.
+    gain = ORTHOGONAL_GAIN * max(1, _TUNED_RATIO / rounds.codec.ratio) ** 0.27
+    return replace(rounds, decay=DECAY, orthogonal_gain=gain), plain_sgd
 
 
 class Replica:

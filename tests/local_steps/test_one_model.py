@@ -229,4 +229,4 @@ def test_a_host_sends_about_a_bit_for_each_parameter_and_round():
 @pytest.mark.parametrize("hosts", [2, 3, 8, 16, 64])
 def test_a_hosts_payloads_do_not_grow_with_the_hosts(hosts):
     payload = pycoll.codec.encode(torch.randn(1 << 20).numpy(), codec_for(hosts))
-    assert 0.8 < (hosts - 1) * 8 * len(payload) / (1 << 20) <= 1.01
+    assert 0.6 < (hosts - 1) * 8 * len(payload) / (1 << 20) <= 0.91

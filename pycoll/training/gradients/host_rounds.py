@@ -4,8 +4,9 @@ from bisect import bisect
 
 from ...codec import TileTopK, most_bytes
 
-#: What a host sends in a round, for each parameter and to all other hosts together.
-BITS_PER_ROUND = 1.0
+#: What a host sends in a round, for each parameter and to all other hosts together. With its headers, a round of 8
+#: steps then fits a link that carries a float32 model in 200.
+BITS_PER_ROUND = 0.9
 _TILE, _FRAGMENTS = 4096, 4
 
 
