@@ -27,6 +27,7 @@ from sweep import report as sweep
 from training.finetune import report, steps
 from training.finetune.results import AUTO, DENSE, DILOCO, Results, is_alone, megabytes, name_of, rate_name
 from training.finetune.runs import TURNS
+from training.suite import pace
 from training.suite.report import Report
 from training.suite.tasks import ORDINARY_TASKS
 from workloads import scaling
@@ -111,10 +112,17 @@ def finetuning(name: str = "finetune") -> Results:
     return Results(stored(name)["runs"])
 
 
+def paces() -> pace.Paces:
+    runs = [run for file in pace.LOSSES for run in json.loads(file.read_text())["runs"]]
+    return pace.Paces(stored("local-steps")["results"], Report(runs))
+
+
 def tables() -> dict[tuple[Path, str], str]:
     """What each marked part of a page should hold, from the stored results."""
     return {
         (README, "headline"): headline(finetuning()),
+        (README, "local steps"): paces().table(),
+        (TRAINING_PAGE, "steps at a GPU's pace"): paces().table_of_steps(),
         (README, "other results"): other_results(),
         (TRAINING_PAGE, "times"): times(finetuning()),
         (TRAINING_PAGE, "steps of the small batch"): steps.table(finetuning("small-batch")),

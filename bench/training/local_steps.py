@@ -41,7 +41,7 @@ HOOKS = [f"{TORCH_POWERSGD}:{rank}" for rank in (1, 2, 4)]
 #: Each task and its hosts, with the seconds that a step sleeps and the methods. A longer sleep hides more arithmetic.
 PLAN = {
     ("transformer/2", 2): (1.0, [OPTION, *HOOKS]),
-    ("transformer/8", 8): (1.0, [OPTION, *HOOKS]),
+    ("transformer/8", 8): (2.0, [OPTION, *HOOKS]),
     ("transformer/8", 16): (2.0, [OPTION]),
     ("minilm", 2): (5.0, [OPTION, *HOOKS]),
 }
@@ -105,7 +105,7 @@ def _rank(model: torch.nn.Module, train: Any, method: str, seconds: float, rank:
     stand_in = StandIn(model, seconds)
     optimizer, first = torch.optim.AdamW(stand_in.parameters(), fused=True), training.checksum(stand_in.parameters())
     # The option's time is that of whole rounds, after two in which its queues fill.
-    skipped, timed = (2 * ROUND, 2 * ROUND) if method == OPTION else (1, 2)
+    skipped, timed = (2 * ROUND, 3 * ROUND) if method == OPTION else (1, 2)
     with in_torch(stand_in, optimizer, method, is_warm=True) as trainer:
         for step in range(skipped + timed):
             if step == skipped:

@@ -10,7 +10,7 @@ from ..comm.internal import node_of
 from ..errors import InvalidArgument
 from ..runtime.messages.agreement import agreement
 from ..runtime.torch_internals.subgroups import subgroup
-from ..torch.ddp.connection import communicator_beside
+from ..torch.ddp.connection import communicator_for
 from ..torch.group import replaced_in
 from ..torch.payloads.link import timeout_of
 
@@ -27,7 +27,7 @@ class Hosts:
 
     def __init__(self, group: Any, sync_every: int) -> None:
         self.sync_every = sync_every
-        self.comm = comm = communicator_beside(group, "local steps", timeout_of(group), replaced_in(group))
+        self.comm = comm = communicator_for(group, "local steps", timeout_of(group), replaced_in(group))
         weakref.finalize(self, comm.close)
         with agreement(comm, CALLER) as facts:
             facts[CALLER] = sync_every

@@ -46,6 +46,9 @@ bench-language: $(OPENMPI)/build $(OPENMPI)/demo ## a small GPT's loss against b
 bench-training: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## quantizers, error reset and SparseLoCo on small tasks, compared with three baselines; root, several hours
 	.venv/bin/python bench/run.py training_suite --json out/training-suite.json
 
+bench-local-steps: $(OPENMPI)/build $(OPENMPI)/demo $(OPENMPI)/frameworks ## --sync-every at a GPU's pace, beside torch's PowerSGD hook and one machine; root, 20 minutes
+	.venv/bin/python bench/run.py local_steps --json out/local-steps.json
+
 bench-auto: $(OPENMPI)/build $(OPENMPI)/demo .venvs/apps/.stamps/setup ## --codec auto in 18 unchanged scripts, and compared with the best fixed codec in 40 conditions; root, 40 minutes
 	.venv/bin/python bench/run.py scripts --json out/scripts.json
 	.venv/bin/python bench/run.py auto_choice --json out/auto-choice.json

@@ -55,7 +55,27 @@ class Paces:
             times = self.times(task)
             cells = (f"{times[each]:.2f}" if each in times else "not run" for each in columns)
             rows.append([NAMES[task], str(TASKS[task].ranks), *cells])
-        return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+        return _markdown(rows)
+
+    def table_of_steps(self) -> str:
+        """Both factors of each timed method's time, and its traffic."""
+        headings = ["task", "hosts", "method", "extra loss, %", "extra steps, %", "step over computation", "kB a step"]
+        rows = [headings, ["---"] * len(headings)]
+        for (task, hosts, method), each in self._timed.items():
+            source = task if method == OPTION else reference_of(task)
+            trained = ["not run"] * 2
+            if hosts == TASKS[task].ranks and method in self._losses.methods_of(source):
+                trained = [
+                    f"{self._losses.loss(source, method):.1f}",
+                    f"{self._losses.extra_steps(source, method):.0f}",
+                ]
+            name = OWN if method == OPTION else f"PowerSGD hook, rank {method.partition(':')[2]}"
+            cells = [cell.replace("-", "−") for cell in trained] + [
+                f"{each['step']:.2f}",
+                f"{each['bytes'] / 1e3:,.0f}",
+            ]
+            rows.append([task.partition("/")[0], str(hosts), name, *cells])
+        return _markdown(rows)
 
     def check(self, targets: Targets) -> None:
         for task in self.tasks:
@@ -73,3 +93,7 @@ class Paces:
                 targets.check(
                     f"a host's bytes on {hosts} hosts, over those on 2", each["bytes"] / few["bytes"], most=2.5
                 )
+
+
+def _markdown(rows: list[list[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)

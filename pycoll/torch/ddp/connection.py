@@ -62,7 +62,7 @@ class Connection:
         return self.overlap.add_stats(self.communicator.stats()) if self.communicator else {}
 
 
-def communicator_beside(group: Any, name: str, timeout: float, replaces: str) -> Communicator:
+def communicator_for(group: Any, name: str, timeout: float, replaces: str) -> Communicator:
     """Returns a new communicator of a process group's ranks. Collective. replaces: as for make_group()."""
     store = dist.PrefixStore(f"pycoll.{name}", c10d._get_process_group_store(group))
     rank, size = dist.get_rank(group), dist.get_world_size(group)
@@ -79,7 +79,7 @@ def connect_by_communicator(
     is_implicit: bool,
 ) -> Connection:
     """Connects the group's ranks by a new communicator, and checks that their settings agree. Collective."""
-    comm = communicator_beside(group, "hook", timeout, replaced_in(group) if is_implicit else "")
+    comm = communicator_for(group, "hook", timeout, replaced_in(group) if is_implicit else "")
     with agreement(comm, "state") as facts:
         compression = parse()
         facts.update(codec=str(compression), on_failure=on_failure)
