@@ -61,6 +61,11 @@ class Replica:
         self._own = [fragment.flat.read() for fragment in self._fragments]
         self._parameters = tuple(parameter for _, parameter in named)
         self._shared = {id(p): values for fragment in self._fragments for p, values in fragment.shared_values()}
+        self._own_values = {
+            id(parameter): values
+            for fragment, own in zip(self._fragments, self._own, strict=True)
+            for parameter, values in zip(fragment.flat.parameters, fragment.flat.split(own), strict=True)
+        }
         self._loaded: set[int] = set()
         self.keys, self.is_own = set(self._shared), True
 
@@ -69,9 +74,19 @@ class Replica:
         """The number of steps, and how many of them have reached all shared weights."""
         return self._synchronizer.steps, self._synchronizer.merged_steps
 
-    def shared_values(self, parameter: torch.Tensor) -> torch.Tensor:
-        """Returns a copy of the parameter's shared values, in its dtype and memory format."""
+    def shared_values(self, parameter: torch.Tensor) -> torch.Tensor | None:
+        """Returns a copy of the parameter's shared values if it holds this host's, which the script has not edited."""
+        if not (self.is_own and torch.equal(parameter, self._own_values[id(parameter)].to(parameter))):
+            return None
         return torch.empty_like(parameter, requires_grad=False).copy_(self._shared[id(parameter)])
+
+    def use_shared_unless_edited(self) -> None:
+        """Calls use_shared() outside a step, unless the script has put other weights in the place of this host's."""
+        if self.is_own:
+            pairs = zip(self._fragments, self._own, strict=True)
+            if not torch.stack([fragment.flat.subtracted_from(own).any() for fragment, own in pairs]).any():
+                with torch.autograd._unsafe_preserve_version_counter(self._parameters):
+                    self.use_shared()
 
     def before_load(self, parameters: Iterable[torch.Tensor]) -> None:
         """Prepares for load_state_dict() to overwrite the shared values of these parameters."""

@@ -15,7 +15,7 @@ from ..comm import Communicator, init
 from ..errors import InvalidArgument
 from ..optim.broadcast import broadcast_model
 from ..optim.data_parallel import DataParallelOptimizer
-from ..optim.local.optimizer import LocalOptimizer, wait_for_fragments
+from ..optim.local.optimizer import LocalOptimizer, abandon, wait_for_fragments
 from ..optim.modes import has_modes
 from ..optim.wrapper import OptimizerWrapper
 from ..torch.group import make_group
@@ -68,7 +68,9 @@ class Replica:
         comm = self.comm
         _set_mode(optimizer, "train")
         if not isinstance(optimizer, OptimizerWrapper):
-            if self._wrapper is not None:
+            if isinstance(self._wrapper, LocalOptimizer):
+                abandon(self._wrapper)
+            elif self._wrapper is not None:
                 self._wrapper.close()
             optimizer = self._wrapper = self._make_wrapper(optimizer, model.named_parameters(), comm)
         if not isinstance(optimizer, (DataParallelOptimizer, LocalOptimizer)):

@@ -2,7 +2,9 @@
 
 import copy
 import io
+from contextlib import nullcontext
 
+import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
@@ -46,10 +48,9 @@ def test_a_hosts_ranks_average_exactly_and_all_evaluate_one_model(places):
             gradients = [None] * len(places)
             dist.all_gather_object(gradients, flat(each.grad for each in net.parameters()))
             assert [torch.equal(each, gradients[rank]) for each in gradients] == [at == places[rank] for at in places]
-            assert is_common(net.parameters())
+            assert is_common(net.state_dict().values())
             if step % 7 == 0:
-                held_out(model.eval())
-                assert is_common(net.state_dict().values())
+                assert is_common([torch.tensor(held_out(model.eval()))])
                 model.train()
 
         train(model, optimizer, range(60), after)
@@ -172,6 +173,82 @@ def test_a_step_that_one_host_skips_is_counted():
             if skippers.get(step) != rank:
                 optimizer.step()
             assert step in skippers or is_common(net.parameters())
+
+    run([0, 1], body)
+
+
+def test_rank_0_alone_evaluates_a_model_with_buffers_and_runs_a_backward_pass():
+    def body(rank):
+        net = network(norm=True)
+        net.register_buffer("count", torch.zeros(1))
+        net, model, optimizer = start(net)
+
+        def after(step):
+            assert is_common(net.parameters())
+            if rank == 0 and step % 5 == 0:
+                loss_of(net.eval(), step).backward()
+                held_out(net)
+                model.train()
+
+        train(model, optimizer, range(30), after)
+        for step in range(30, 43):  # DDP pairs this broadcast with the others' next one.
+            if rank == 0 and step % 3 == 0:
+                held_out(model.eval())
+                model.train()
+            train(model, optimizer, [step])
+        assert is_common([*net.parameters(), net[1].running_var]) and not net[1].running_var.eq(1).any()
+
+    run([0, 1], body)
+
+
+def test_loaded_statistics_stay():
+    def body(rank):
+        net, model, optimizer = start(network(norm=True))
+        train(model, optimizer, range(EVERY))
+        net.load_state_dict(net.state_dict() | {"1.running_mean": torch.full([64], 100.0)})
+        train(model, optimizer, range(2), lambda _: np.testing.assert_array_less(50, net[1].running_mean))
+
+    run([0, 1], body)
+
+
+@pytest.mark.parametrize("swaps", [False, True])
+def test_evaluating_between_the_passes_of_an_accumulation(swaps):
+    def body(rank):
+        net, model, optimizer = start()
+        train(model, optimizer, range(10))
+        wanted = torch.ones_like(flat(net.parameters())) if swaps else flat(net.parameters())
+        loss_of(model, rank).backward()
+        kept = [each.detach().clone() for each in net.parameters()]
+        for each in net.parameters() if swaps else ():
+            each.data.fill_(1)
+        assert torch.equal(flat(net.state_dict().values()), wanted)
+        assert torch.equal(flat(model.eval().parameters()), wanted)
+        for each, values in zip(net.parameters(), kept, strict=True) if swaps else ():
+            each.data.copy_(values)
+        loss_of(model.train(), rank + 2).backward()
+        optimizer.step()
+        train(model, optimizer, range(11, 20), stays_common(net))
+
+    run([0, 1], body)
+
+
+@pytest.mark.parametrize("freezes", [False, True])
+def test_both_networks_of_a_gan_are_shared_and_count_one_step(freezes):
+    def body(rank):
+        (maker, generator, its_optimizer), (critic, discriminator, optimizer) = start(), start(nn.Linear(4, 1))
+        firsts, changes = [flat(each.parameters()) for each in (maker, critic)], []
+        for step in range(2 * EVERY):
+            fake = generator(torch.randn(8, 16, generator=torch.Generator().manual_seed(100 * rank + step)))
+            optimizer.zero_grad()
+            discriminator.requires_grad_()(fake.detach()).square().mean().backward()
+            optimizer.step()
+            its_optimizer.zero_grad()
+            with discriminator.no_sync() if freezes else nullcontext():
+                discriminator.requires_grad_(not freezes)(fake).mean().backward()
+            its_optimizer.step()
+            assert is_common([*maker.parameters(), *critic.parameters()])
+            changes.append(not torch.equal(flat(critic.parameters()), firsts[1]))
+        assert changes.index(True) == 2 and not torch.equal(flat(maker.parameters()), firsts[0])
 
     run([0, 1], body)
 

@@ -67,6 +67,19 @@ def test_close_waits_for_no_rank_while_an_exception_is_handled():
     loopback.run(2, run)
 
 
+def test_with_continuation_one_rank_may_close_alone():
+    def run(comm):
+        model = model_of(comm.rank)
+        optimizer = pycoll.LocalSGD(torch.optim.SGD(model, 0.1), comm=comm, on_failure="continue")
+        walk(comm.rank, model, optimizer, range(2))
+        for turn in range(2):
+            if turn == comm.rank:
+                optimizer.close()
+            comm.barrier()
+
+    loopback.run(2, run)
+
+
 def reference(ranks, steps, every, delay, alpha, begins):
     """Algorithm 2 of Streaming DiLoCo (arXiv 2501.18512) for all ranks in one process, each parameter by itself.
 

@@ -246,10 +246,11 @@ class LocalOptimizer(ModelAveragingOptimizer):
     def close(self) -> None:
         """Ends the round, as synchronize() does, and closes the communicator. Collective.
 
-        The wrapped optimizer stays usable. After a failure, or while an exception is being handled, it only closes.
+        The wrapped optimizer stays usable. It only closes after a failure, while an exception is being handled, and
+        with on_failure="continue", where one rank may leave alone.
         """
         try:
-            if self._has_open_round and not (self._comm.closed or self._comm.failed or sys.exception()):
+            if self._has_open_round and not (self.goes_on or self._comm.closed or self._comm.failed or sys.exception()):
                 self.synchronize()
         finally:
             super().close()
@@ -257,6 +258,11 @@ class LocalOptimizer(ModelAveragingOptimizer):
     @property
     def _has_open_round(self) -> bool:
         return self._comm.size > 1 and any(each.differs or each.under_way for each in self._fragments)
+
+
+def abandon(optimizer: LocalOptimizer) -> None:
+    """Closes the optimizer without ending its round, in which the ranks may have stopped at different steps."""
+    ModelAveragingOptimizer.close(optimizer)
 
 
 def wait_for_fragments(optimizer: LocalOptimizer) -> None:

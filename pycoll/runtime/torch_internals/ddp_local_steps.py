@@ -47,6 +47,18 @@ def averaged_parameters(model: Any) -> list[tuple[str, torch.Tensor]]:
     return [(name, each) for name, each in model.module.named_parameters() if each in averaged]
 
 
+def running_statistics(model: Any) -> list[tuple[dict[str, Any], str]]:
+    """Returns where a DDP model has the running statistics that it broadcasts: each dict of buffers, and the name."""
+    broadcast = set(map(id, model.modules_buffers if model.will_sync_module_buffers() else ()))
+    return [
+        (module._buffers, name)
+        for module in model.module.modules()
+        if hasattr(module, "track_running_stats")
+        for name, each in module._buffers.items()
+        if id(each) in broadcast and each.is_floating_point() and each.dim() == 1
+    ]
+
+
 def why_unsupported(model: Any) -> str:
     """Returns why a newly constructed DDP model cannot take local steps, or ""."""
     if getattr(model, "_use_python_reducer", False) or not hasattr(model, "reducer"):
@@ -79,10 +91,8 @@ def _model_patches(job: Callable[[], Any]) -> dict[tuple[type, str], Any]:
     @not_traced
     @functools.wraps(broadcast)
     def broadcast_buffers(self: Any, tensors: Any, buffer_size: int, authoritative_rank: int = 0) -> None:
-        if (group := job().group_for_buffers(self)) is None:
-            broadcast(self, tensors, buffer_size, authoritative_rank)
-        elif group.size() > 1:
-            dist._broadcast_coalesced(group, tensors, buffer_size, authoritative_rank)
+        for group, buffers in job().broadcasts_of(self, tensors):
+            dist._broadcast_coalesced(group, buffers, buffer_size, authoritative_rank)
 
     @functools.wraps(register)
     def register_comm_hook(self: Any, state: object, hook: Callable[..., Any]) -> None:
@@ -105,7 +115,7 @@ def _model_patches(job: Callable[[], Any]) -> dict[tuple[type, str], Any]:
 
 def _state_patches(jobs: list[Any]) -> dict[tuple[type, str], Any]:
     kind = torch.nn.Module
-    save, load = kind._save_to_state_dict, kind._load_from_state_dict
+    save, load, train = kind._save_to_state_dict, kind._load_from_state_dict, kind.train
 
     @functools.wraps(save)
     def save_shared(self: Any, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
@@ -120,7 +130,17 @@ def _state_patches(jobs: list[Any]) -> dict[tuple[type, str], Any]:
             jobs[0].before_load([each for name, each in self._parameters.items() if prefix + name in state_dict])
         load(self, state_dict, prefix, *args, **kwargs)
 
-    return {(kind, "_save_to_state_dict"): save_shared, (kind, "_load_from_state_dict"): load_shared}
+    @functools.wraps(train)
+    def set_mode(self: Any, mode: bool = True) -> Any:
+        if jobs and not mode and not torch.compiler.is_dynamo_compiling():
+            jobs[0].before_evaluation(self._parameters.values())
+        return train(self, mode)
+
+    return {
+        (kind, "_save_to_state_dict"): save_shared,
+        (kind, "_load_from_state_dict"): load_shared,
+        (kind, "train"): set_mode,
+    }
 
 
 def _watch_steps(job: Callable[[], Any], jobs: list[Any]) -> None:
@@ -144,9 +164,11 @@ def _watch_steps(job: Callable[[], Any], jobs: list[Any]) -> None:
     @not_traced
     @functools.wraps(scaled_step)
     def step_or_skip(self: Any, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        steps = jobs[0].steps if jobs else None
         result = scaled_step(self, optimizer, *args, **kwargs)
-        if jobs and not running_steps():
-            jobs[0].end_skipped_step(optimizer)
+        if jobs and jobs[0].steps == steps and not running_steps():  # The scaler has skipped the step.
+            jobs[0].begin_step(optimizer)
+            jobs[0].end_step()
         return result
 
     def note_zeroing(parameters: Iterable[torch.Tensor]) -> None:
