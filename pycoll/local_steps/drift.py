@@ -1,9 +1,10 @@
 """Stops local steps if the hosts' data differ too much for them.
 
 A host's *deviation* is its pseudo-gradient minus the hosts' mean. On shuffled data it is noise, and unrelated to that
-of two rounds before; the round in between shares the optimizer's momentum with both. Hosts with different classes keep
-deviating in the same direction. That does harm if the deviations outweigh the mean, so that the sparse messages carry
-little else, or if the hosts undo each other's progress.
+of two rounds before; the round in between shares the optimizer's momentum with both. Hosts with different data keep
+deviating in the same direction. That does harm if the deviations far outweigh the mean, so that the sparse messages
+carry little else, or if the hosts undo each other's progress. In the training suite, different classes of images exceed
+these limits, and different topics of one language do not.
 
 Short steps do little harm, but their deviations are always more alike. So the end of a decaying schedule is not judged.
 """
@@ -21,14 +22,15 @@ from ..optim.local.step_limit import StepLimit
 from .hosts import CALLER, Hosts
 
 _MAX_ROUNDS = 6  # The job stops after so many rounds in a row beyond a limit.
-_MAX_COSINE = 0.8  # This limits the cosine between deviations that outweigh the mean.
+# Deviations whose square is so many times the mean's may have this cosine.
+_OUTWEIGHING_FACTOR, _MAX_OUTWEIGHING_COSINE = 2.0, 0.8
 # Hosts oppose each other if their mean's square is below this share of what independent noise would leave.
-_OPPOSED_SHARE, _MAX_OPPOSED_COSINE = 0.8, 0.5
-_LEAST_SQUARE = 0.1  # A round counts only if the deviations' square is at least this share of its largest so far.
+_OPPOSED_SHARE, _MAX_OPPOSED_COSINE = 0.8, 0.4
+_LEAST_RATE = 0.25  # A round counts only from this share of the highest learning rate so far.
 
 
 class DriftWatch:
-    """Compares the hosts' deviations, by an all-reduce of four numbers in each round that the next round reads.
+    """Compares the hosts' deviations, by an all-reduce of five numbers in each round that the next round reads.
 
     limits: those of all fragments, which have the deviations' sketches.
     """
@@ -36,10 +38,10 @@ class DriftWatch:
     def __init__(self, comm: Communicator, hosts: Hosts, limits: Sequence[StepLimit]) -> None:
         self._comm, self._hosts, self._limits = comm, hosts, limits
         self._deviations: deque[torch.Tensor] = deque(maxlen=3)
-        self._drifting_rounds, self._largest_square = 0, 0.0
+        self._drifting_rounds, self._highest_rate = 0, 0.0
         self._work: Any = None
 
-    def note_round(self) -> None:
+    def note_round(self, learning_rate: float) -> None:
         """Raises Error on all ranks if the hosts keep drifting apart. Collective."""
         if self._work is not None:
             self._judge(*self._work.result().tolist())
@@ -48,15 +50,16 @@ class DriftWatch:
         self._deviations.append(now)
         if len(self._deviations) == self._deviations.maxlen:
             then = self._deviations[0]
-            products = torch.stack([now @ then, now @ now, then @ then, mean @ mean])
-            self._work = self._comm.allreduce(products, op="avg", wait=False)
+            numbers = torch.stack([now @ then, now @ now, then @ then, mean @ mean, now.new_tensor(learning_rate)])
+            self._work = self._comm.allreduce(numbers, op="avg", wait=False)
 
-    def _judge(self, product: float, now: float, then: float, mean: float) -> None:
-        """Takes the hosts' means of the product of two deviations, of their squares, and of the mean's square."""
-        is_opposed = mean < _OPPOSED_SHARE * (now + mean) / self._hosts.count
-        most = _MAX_OPPOSED_COSINE if is_opposed else _MAX_COSINE
-        self._largest_square = max(self._largest_square, now)
-        is_drifting = now > max(mean, _LEAST_SQUARE * self._largest_square) and product > most * math.sqrt(now * then)
+    def _judge(self, product: float, now: float, then: float, mean: float, rate: float) -> None:
+        """Takes the hosts' means of two deviations' product and squares, of the mean's square, and of the rate."""
+        cosine = product / math.sqrt(now * then) if now * then > 0 else 0.0
+        are_opposed = mean < _OPPOSED_SHARE * (now + mean) / self._hosts.count and cosine > _MAX_OPPOSED_COSINE
+        outweigh = now > _OUTWEIGHING_FACTOR * mean and cosine > _MAX_OUTWEIGHING_COSINE
+        self._highest_rate = max(self._highest_rate, rate)
+        is_drifting = (are_opposed or outweigh) and rate >= _LEAST_RATE * self._highest_rate
         self._drifting_rounds = self._drifting_rounds + 1 if is_drifting else 0
         if self._drifting_rounds == _MAX_ROUNDS:
             raise Error(

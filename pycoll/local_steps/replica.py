@@ -55,7 +55,7 @@ class Replica:
         # DDP keeps the buffers equal, so the SharedModel stays empty.
         self._synchronizer = Synchronizer(CALLER, comm, optimizer, named, SharedModel(CALLER), rounds, outer, rule)
         # A host that has skipped a step may have stepped its scheduler less often.
-        self._own_options = set(optimizer.defaults)
+        self._optimizer, self._own_options = optimizer, set(optimizer.defaults)
         self._fragments = self._synchronizer.fragments
         self._drift = DriftWatch(comm, hosts, [each.limit for each in self._fragments if each.limit])
         self._own = [fragment.flat.read() for fragment in self._fragments]
@@ -136,7 +136,7 @@ class Replica:
             for _ in range(count):
                 self._synchronizer.advance(self._own_options)
                 if self._synchronizer.has_just_merged:
-                    self._drift.note_round()
+                    self._drift.note_round(float(self._optimizer.param_groups[0].get("lr") or 0))
         finally:
             self.use_shared()
 

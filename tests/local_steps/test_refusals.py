@@ -91,8 +91,8 @@ def test_one_host_and_rounds_of_one_step_leave_ddp_as_it_is(places, every, line)
     run(places, body, every)
 
 
-@pytest.mark.parametrize("are_shuffled", [True, False])
-def test_hosts_with_different_classes_are_stopped(are_shuffled):
+@pytest.mark.parametrize(("hosts", "are_shuffled"), [(2, True), (2, False), (5, False)])
+def test_hosts_with_different_classes_are_stopped(hosts, are_shuffled):
     def body(rank):
         centres = torch.randn(10, 16)
         model = DistributedDataParallel(nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 10)))
@@ -100,10 +100,10 @@ def test_hosts_with_different_classes_are_stopped(are_shuffled):
         torch.manual_seed(rank)
         with contextlib.nullcontext() if are_shuffled else pytest.raises(pycoll.Error, match="shuffle the data"):
             for _ in range(300):
-                labels = torch.randint(10, (32,)) if are_shuffled else torch.randint(5, (32,)) + 5 * rank
+                labels = torch.randint(10, (32,)) if are_shuffled else torch.randint(10 // hosts, (32,)) * hosts + rank
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(model(centres[labels] + torch.randn(32, 16)), labels).backward()
                 optimizer.step()
         assert is_common(model.parameters())
 
-    run([0, 1], body, 8)
+    run(range(hosts), body, 8)
