@@ -3,8 +3,11 @@
 import pytest
 
 pytest.importorskip("torch")
+from reports import readme
 from training.suite.pace import ALONE, HOOK, OPTION, OWN, PEER, Paces
 from training.suite.report import Report
+
+from pycoll.training.gradients.auto.candidates import LOCAL_EXTRA_STEPS
 
 
 def test_each_contender_gets_its_best_setting():
@@ -17,3 +20,8 @@ def test_each_contender_gets_its_best_setting():
     timed = [{"task": "transformer/8", "hosts": 8, "method": method, "step": step} for method, step in steps.items()]
     wanted = {ALONE: 8 * 0.7, HOOK: 7 / 0.7, OWN: 1.1, PEER: 1.75 / 0.7}
     assert Paces(timed, Report(runs)).times("transformer/8") == pytest.approx(wanted)
+
+
+def test_auto_counts_the_extra_steps_that_were_measured():
+    paces = readme.paces()
+    assert round(max(paces.losses.extra_steps(task, OPTION) for task in paces.tasks)) / 100 == LOCAL_EXTRA_STEPS

@@ -6,6 +6,7 @@ import re
 import pytest
 from harness import BENCH
 from reports import readme
+from training.suite import pace
 
 pytestmark = pytest.mark.quick
 FILES = sorted((BENCH / "results").rglob("*.json"))
@@ -40,8 +41,9 @@ def test_the_sentences_of_the_readme_have_the_stored_results():
     slowest, slow = (small / readme.finetuning("small-batch").gain("auto", rate) for rate in ("20mbit", "100mbit"))
     text = readme.README.read_text()
     assert f"{100 * (slow - 1):.0f} % longer at 100 Mbit/s, and {100 * (slowest - 1):.0f} % longer at 20 Mbit/s" in text
-    own, gloo, alone = (readme.finetuning().seconds(method, "100mbit") for method in ("auto", "gloo", "alone"))
-    assert f"{own:,.0f} s, compared with {gloo:,.0f} s over Gloo" in text and f"machine needs {alone:,.0f} s" in text
+    times = readme.paces().times("transformer/2")
+    hook, alone = (times[name] / times[pace.OWN] for name in (pace.HOOK, pace.ALONE))
+    assert f"{hook:.0f} times as fast as torch's best hook, and {alone:.1f} times as fast as one machine" in text
     losses = readme.two_bit_losses()
     assert f"up to {max(losses.values()):.1f} % above uncompressed training on {len(losses)} small tasks" in text
 

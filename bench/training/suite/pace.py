@@ -22,7 +22,7 @@ class Paces:
     """A time of 1 is what dense training would take if its exchange were free."""
 
     def __init__(self, timed: list[dict[str, Any]], losses: Report) -> None:
-        self._timed, self._losses = {(each["task"], each["hosts"], each["method"]): each for each in timed}, losses
+        self._timed, self.losses = {(each["task"], each["hosts"], each["method"]): each for each in timed}, losses
         self.tasks = [task for task in NAMES if (task, TASKS[task].ranks, OPTION) in self._timed]
 
     def step(self, task: str, method: str) -> float:
@@ -34,9 +34,9 @@ class Paces:
         hosts, found = TASKS[task].ranks, dict[str, list[float]]()
         # One rank and PowerSGD, which is linear, train alike whatever the number of hosts.
         for source in dict.fromkeys([task, reference_of(task)]):
-            for method in self._losses.methods_of(source):
+            for method in self.losses.methods_of(source):
                 name, _, number = method.partition(" ")[0].partition(":")
-                steps = 1 + (self._losses.extra_steps(source, method) or 0) / 100
+                steps = 1 + (self.losses.extra_steps(source, method) or 0) / 100
                 if name in (DENSE, BATCH) and " codec=" not in method:
                     found.setdefault(ALONE, []).append(hosts * steps)
                 elif name == TORCHFT and source == task:
@@ -64,10 +64,10 @@ class Paces:
         for (task, hosts, method), each in self._timed.items():
             source = task if method == OPTION else reference_of(task)
             trained = ["not run"] * 2
-            if hosts == TASKS[task].ranks and method in self._losses.methods_of(source):
+            if hosts == TASKS[task].ranks and method in self.losses.methods_of(source):
                 trained = [
-                    f"{self._losses.loss(source, method):.1f}",
-                    f"{self._losses.extra_steps(source, method):.0f}",
+                    f"{self.losses.loss(source, method):.1f}",
+                    f"{self.losses.extra_steps(source, method):.0f}",
                 ]
             name = OWN if method == OPTION else f"PowerSGD hook, rank {method.partition(':')[2]}"
             cells = [cell.replace("-", "−") for cell in trained] + [
@@ -84,7 +84,7 @@ class Paces:
             for name in [name for name in least if name in times]:
                 targets.check(f"{task}: times as fast as {name}", times[name] / times[OWN], least=least[name])
             if task not in SCALING_TASKS:
-                targets.check(f"{task}: % above the dense loss", self._losses.loss(task, OPTION), most=2)
+                targets.check(f"{task}: % above the dense loss", self.losses.loss(task, OPTION), most=2)
             if hosts > 2:
                 targets.check(f"{task}: computation's % of a step", 100 / self.step(task, OPTION), least=90)
         few = self._timed.get(("transformer/2", 2, OPTION))

@@ -32,7 +32,7 @@ FINE_TUNING_MOVEMENT = 0.001
 #: Smaller models, and those whose typical matrix is narrower, need 40 % more steps at half a bit already.
 _MIN_FACTORED_ELEMENTS, _MIN_WIDTH = 1 << 20, 256
 #: The extra steps under `--sync-every 8`: the most of the suite's transformer on 2 and on 8 hosts, and of fine-tuning.
-LOCAL_ROUND, LOCAL_EXTRA_STEPS = 8, 0.1
+LOCAL_ROUND, LOCAL_EXTRA_STEPS = 8, 0.15
 _LOCAL_EXTRA_COMPUTE = 0.05  # The share of computation that the copies of the weights and the outer step add.
 _MIN_LOCAL_GAIN = 1.25
 EXACT_WORTH = 0.03  # Exact gradients are worth a run that is so much longer.
