@@ -88,8 +88,10 @@ class Job:
         if model.begin_pass(is_in_eval_mode=not ddp.module.training, averages=ddp.require_backward_grad_sync):
             if is_capturing(ddp.device):
                 raise _refusal("a CUDA graph captures its forward pass; capture only the module that it wraps")
-            for each in *self._replicas_of(model.named), *filter(None, [model.statistics]):
-                each.use_own()
+            for replica in self._replicas_of(model.named):
+                replica.use_own()
+            if model.statistics:
+                model.statistics.use_own()
         elif not ddp.module.training:
             self._rest(model)
 
