@@ -32,7 +32,7 @@ NOTES, HEARTBEAT, ANSWER = 0, 1, 2
 
 def hello(purpose, serial, sender=1, receiver=0, key=KEY):
     """As docs/internals/wire.md has it."""
-    head = struct.pack("<IHBBQii16x", 0x50434F54, 6, purpose, 0, serial, sender, receiver)
+    head = struct.pack("<IHBBQii16x", 0x50434F54, 7, purpose, 0, serial, sender, receiver)
     return head + hmac.digest(key, head, "sha256")
 
 
