@@ -177,6 +177,7 @@ TEST("notes are flushed while later heartbeats are not") {
   tcp::NoteStream stream(caller);
   const Note note{};
   stream.send({tcp::ControlMessage::Kind::note}, &note);
+  for (const Deadline deadline = Deadline::after(30); stream.backlog() > 0;) CHECK(!deadline.passed());
   for (int i = 0; i < 10'000'000 && stream.backlog() < 100'000; ++i)  // nobody reads
     stream.send({tcp::ControlMessage::Kind::heartbeat});
   PYCOLL_CHECK_AS(Error, stream.backlog() > 0 && stream.flushed(), "heartbeats are waited for");
